@@ -1,7 +1,5 @@
 """Runs the benchmarks of these folders, prints a table for each, and saves all as JSON."""
 
-from __future__ import annotations
-
 import argparse
 import difflib
 import json
@@ -20,7 +18,6 @@ import msgspec
 
 from ._harness import Row, cells, show
 
-__all__ = ["modules", "run_all"]
 
 FOLDER = Path(__file__).parent
 RESULTS = FOLDER / "results"

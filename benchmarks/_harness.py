@@ -10,8 +10,6 @@ Candidates take turns within a round, so that a noisy neighbour disturbs all ali
 the median of each round's own pair, so that what slows down a whole round cancels out.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json
@@ -23,26 +21,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import TypeVar
 
-__all__ = [
-    "Goal",
-    "Row",
-    "Sample",
-    "Verdict",
-    "cells",
-    "compare",
-    "figure",
-    "loop_factory",
-    "main",
-    "percentile",
-    "show",
-    "start_node",
-    "take_turns",
-    "worker",
-]
-
-S = TypeVar("S")
 
 PREVIOUS = "coterie 0.4.0"
 """The name of a candidate that runs on the previous release."""
@@ -121,7 +100,7 @@ def percentile(ordered: Sequence[float], percent: int) -> float:
     return ordered[max(0, -(-len(ordered) * percent // 100) - 1)]
 
 
-def take_turns(
+def take_turns[S](
     candidates: Mapping[str, Callable[[], S]], *, rounds: int, warm_up: int = 1
 ) -> dict[str, list[S]]:
     """Run every candidate once a round, in order; return the samples of each after `warm_up` rounds.

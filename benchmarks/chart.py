@@ -3,14 +3,11 @@
 python -m benchmarks.chart benchmarks/results/published.json > docs/images/shop.svg
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
-__all__ = ["chart"]
 
 PANELS = {
     "orders": "Orders per CPU-second (more is better)",

@@ -1,7 +1,5 @@
 """Leaves the constructors that users never call out of the API reference."""
 
-from __future__ import annotations
-
 import griffe
 
 __all__ = ["HideInternalConstructors"]

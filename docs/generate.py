@@ -4,8 +4,6 @@ python docs/generate.py           bring them up to date
 python docs/generate.py --check   exit with 1 if one is out of date; a test does this
 """
 
-from __future__ import annotations
-
 import ast
 import asyncio
 import re

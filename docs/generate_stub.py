@@ -3,12 +3,10 @@
 `python docs/generate.py` calls it. The rules are those that `blocking.py` follows at run time.
 """
 
-from __future__ import annotations
-
 import ast
-import builtins
 import collections.abc
 import inspect
+import re
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -16,7 +14,6 @@ from functools import cache
 from importlib import import_module
 from importlib.util import resolve_name
 from pathlib import Path
-from typing import ParamSpec, TypeVar, TypeVarTuple
 
 import coterie
 from coterie import App
@@ -73,13 +70,13 @@ HEAD = '''"""The types of `.sync`. Do not edit: `python docs/generate.py` writes
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterator
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
-from typing import Any, Generic, ParamSpec, Self, TypeVar, TypeVarTuple, overload
+from typing import Any, Self, overload
 '''
 CALLS = {
-    "Awaitable[Handle[_R]]": "BlockingHandle[_R]",
-    "Awaitable[_R]": "_R",
-    "AsyncIterator[_R]": "Iterator[_R]",
-    "AbstractAsyncContextManager[_R]": "AbstractContextManager[_R]",
+    "Awaitable[Handle[R]]": "BlockingHandle[R]",
+    "Awaitable[R]": "R",
+    "AsyncIterator[R]": "Iterator[R]",
+    "AbstractAsyncContextManager[R]": "AbstractContextManager[R]",
 }
 """What a function returns, and what it returns after `app.sync(function)`.
 
@@ -133,12 +130,16 @@ def importable(package: str, module: str, name: str) -> str:
     return module
 
 
+def class_node(cls: type) -> ast.ClassDef:
+    """Return the syntax tree of a class."""
+    classes = (each for each in source_of(cls.__module__).body if isinstance(each, ast.ClassDef))
+    return next(each for each in classes if each.name == cls.__name__)
+
+
 def methods(cls: type) -> Iterator[Function]:
     """Yield the methods in the body of a class that users call."""
-    classes = (each for each in source_of(cls.__module__).body if isinstance(each, ast.ClassDef))
-    body = next(each.body for each in classes if each.name == cls.__name__)
     left_out = {"sync", *WITHOUT_SYNC.get(cls.__name__, "").split()}
-    for node in body:
+    for node in class_node(cls).body:
         if not isinstance(node, Function) or node.name in left_out:
             continue
         if node.name in SPECIAL or not node.name.startswith("_"):
@@ -151,24 +152,17 @@ def is_overload(node: Function) -> bool:
 
 
 class Writer:
-    """Turns classes into their blocking forms, and notes the imports and type variables that those need."""
+    """Turns classes into their blocking forms, and notes the imports that those need."""
 
     def __init__(self, package: str) -> None:
         self.package = package
         self.imports: set[str] = set()
-        self.variables: set[str] = set()
 
     def name(self, module: str, name: str) -> str:
         """Return what the stub calls that which `module` calls `name`."""
         value = vars(import_module(module)).get(name)
-        if value is None and hasattr(builtins, name):
+        if value is None and origin(module, name) == module:  # A builtin, or a type parameter.
             return name
-        if isinstance(value, TypeVar | ParamSpec | TypeVarTuple):
-            bound = getattr(value, "__bound__", None)
-            limit = f", bound={self.name(module, bound.__name__)}" if isinstance(bound, type) else ""
-            own = f"_{bound.__name__ if isinstance(bound, type) else name}"
-            self.variables.add(f'{own} = {type(value).__name__}("{own}"{limit})')
-            return own
         is_our_class = inspect.isclass(value) and value.__module__.startswith("coterie.")
         source = value.__module__ if is_our_class else origin(module, name)
         source = importable(self.package, source, name)
@@ -225,17 +219,19 @@ class Writer:
         assert node.returns is not None  # noqa: S101 - mypy sees to that
         result = self.text(module, node.returns, blocks=True)
         if "contextmanager" in decorators:
-            result = f"AbstractContextManager[{result.partition('[')[2].partition(',')[0]}]"
-        yield f"def {SPECIAL.get(node.name, node.name)}({ast.unparse(arguments)}) -> {result}:"
+            result = f"AbstractContextManager[{result.partition('[')[2]}"
+        name = SPECIAL.get(node.name, node.name) + self.declared(module, node)
+        yield f"def {name}({ast.unparse(arguments)}) -> {result}:"
         summary = (ast.get_docstring(node) or "").partition("\n")[0]
         yield f'    """{summary}"""' if summary else "    ..."
 
-    def parameters(self, cls: type) -> str:
-        """Return the type parameters of a class in brackets, if it has any."""
-        variables = getattr(cls, "__parameters__", ())
+    def declared(self, module: str, node: Function | ast.ClassDef) -> str:
+        """Return the type parameters of a function or a class in brackets, if it has any."""
         names = [
-            "*" * isinstance(each, TypeVarTuple) + self.name(cls.__module__, each.__name__)
-            for each in variables
+            f"{each.name}: {self.text(module, each.bound)}"
+            if isinstance(each, ast.TypeVar) and each.bound
+            else ast.unparse(each)
+            for each in node.type_params
         ]
         return f"[{', '.join(names)}]" if names else ""
 
@@ -257,17 +253,19 @@ class Writer:
             self.name("coterie", "Handle")  # `CALLS` needs this import.
             for given, result in CALLS.items():
                 yield "@overload"
-                yield f"def __call__(self, function: Callable[_P, {given}], /) -> Callable[_P, {result}]: ..."
+                yield f"def __call__[**P, R](self, function: Callable[P, {given}], /) \\"
+                yield f"    -> Callable[P, {result}]: ..."
             yield "def __enter__(self) -> None: ..."
             yield "def __exit__(self, *details: object) -> None: ..."
 
     def form(self, cls: type) -> str:
         """Return the blocking form of a class."""
-        parameters = self.parameters(cls)
-        base = next((f"Blocking{each.__name__}{parameters}" for each in cls.__bases__ if each in HANDLES), "")
-        base = base or "_Form" + f", Generic{parameters}" * bool(parameters)
+        parameters = self.declared(cls.__module__, class_node(cls))
+        arguments = re.sub(r"\*\*|: \w+", "", parameters)
+        bases = (f"Blocking{each.__name__}{arguments}" for each in cls.__bases__ if each in HANDLES)
+        base = next(bases, "_Form")
         body = "\n    ".join(self.members(cls)) or "..."
-        return f"class Blocking{cls.__name__}({base}):\n    {body}"
+        return f"class Blocking{cls.__name__}{parameters}({base}):\n    {body}"
 
 
 def stub(package: str, path: Path) -> str:
@@ -275,7 +273,7 @@ def stub(package: str, path: Path) -> str:
     writer = Writer(package)
     classes = ["class _Form:\n    @property\n    def sync(self) -> Self: ..."]
     classes += (writer.form(cls) for cls in reversed(CLASSES) if package_of(cls.__module__) == package)
-    text = "\n".join([HEAD, *sorted(writer.imports), *sorted(writer.variables), *classes])
+    text = "\n".join([HEAD, *sorted(writer.imports), *classes])
     for command in (["check", "--select=I,F401,F811", "--fix-only", "--quiet"], ["format"]):
         ruff = [sys.executable, "-m", "ruff", *command, f"--stdin-filename={path}"]
         text = subprocess.run(ruff, input=text, stdout=subprocess.PIPE, text=True, check=True).stdout

@@ -4,8 +4,6 @@ python docs/website.py             into build/docs; a warning is an error
 python docs/website.py --serve     and shows it on this machine, since the search needs a server
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

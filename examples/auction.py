@@ -7,8 +7,6 @@ coterie actors examples/auction.py               where the actors live
 coterie sim examples/auction.py --universes 20   the same under crashes, pauses and partitions
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

@@ -9,8 +9,6 @@
 A trip is a workflow. If something is sold out, or the bank declines, all that was booked is given back.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import AsyncIterator
@@ -138,7 +136,7 @@ async def traveller(number: int) -> None:
     while True:
         try:
             assert await agency.book(trip, days) == days * PRICE
-        except (SoldOut, Declined):
+        except SoldOut, Declined:
             assert await trips.get(trip) is None, "a trip that was refused is in the books"
             return
         except CoterieError:

@@ -8,8 +8,6 @@ one and retry the other: a second try almost always works. For more customers:
     coterie maps put examples/busy_shop.py traffic orders_per_s 20
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

@@ -6,8 +6,6 @@ Three nodes run in virtual time. Sydney is cut off from the other two and from t
 customer at each node buys a kettle from the stock, and adds an item to a shared cart.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import socket
@@ -41,7 +39,7 @@ async def customer(node: str) -> None:
     try:
         await stock.update("kettle", lambda left: left - 1, default=3)
         sale = "sold"
-    except (Unavailable, DeadlineExceeded):
+    except Unavailable, DeadlineExceeded:
         sale = "refused"
     await sleep_until(HEAL_S - 1)
     during[node] = sale, sorted(await carts.get("ada"))

@@ -7,8 +7,6 @@ keeps receipts. Two of them that the mill has signed, and that contradict each o
 anybody. With witnesses in the policy, the new tree would have got no receipts at all.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

@@ -12,8 +12,6 @@
 The runs are stored in SQLite, so you can restart the server between any two requests.
 """
 
-from __future__ import annotations
-
 from datetime import timedelta
 from typing import Annotated, Literal
 

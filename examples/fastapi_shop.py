@@ -13,8 +13,6 @@ Kill any process at any time: no order is lost, and no stock is taken or given b
 A database on a server also needs `COTERIE_ENGINE`.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import time

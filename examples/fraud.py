@@ -10,8 +10,6 @@ Orders are partitioned by article, so those of one customer reach different node
 goes by the time at which they were placed, so that does not matter.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from dataclasses import dataclass

@@ -12,8 +12,6 @@ the system stays down after the cause is gone (Bronson et al., "Metastable Failu
 HotOS 2021). The default retry budget takes that away, and a limit of the service the wait.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import random

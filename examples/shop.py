@@ -14,8 +14,6 @@ gives the same receipt, also if the payment provider charges and then does not a
 Its last step publishes the order, and the consumer group `shipping` sends one parcel for it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import AsyncIterator
@@ -233,7 +231,7 @@ async def buyer(number: int) -> None:
     while True:
         try:
             receipt = await shop.buy(order)
-        except (SoldOut, Declined):
+        except SoldOut, Declined:
             assert await sales.get(order.id) is None, "an order that was refused is in the books"
             return
         except CoterieError:

@@ -9,8 +9,6 @@ needs no network. For a real one, set the variable MODEL, such as `openai:gpt-5.
 A real shop would also check who may read a chat, and who may approve a refund.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

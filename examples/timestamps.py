@@ -11,8 +11,6 @@ A calendar puts many digests into one transaction, which takes hours. It sees on
 trusted: `verify` asks a Bitcoin node. This was tested with btcd in regtest, and with no public calendar.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 from contextlib import suppress

@@ -6,8 +6,6 @@
 The folder is anything that fsspec can list.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import re

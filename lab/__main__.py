@@ -1,7 +1,5 @@
 """The command line: `python -m lab`."""
 
-from __future__ import annotations
-
 import sys
 
 from coterie._ops.cli.main import run_group

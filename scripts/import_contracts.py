@@ -1,7 +1,5 @@
 """A contract type for import-linter. Its own types would need one line for each allowed pair of packages."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 
 from grimp import ImportGraph

@@ -3,8 +3,6 @@
 It signs with Ed25519 and takes the time as an argument, so that it also works in the simulator.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import NamedTuple

@@ -3,8 +3,6 @@
 A test of signals, pipes or a command that keeps running still needs a process of its own.
 """
 
-from __future__ import annotations
-
 import io
 import json
 import sys

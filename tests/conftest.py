@@ -1,7 +1,5 @@
 """Shared settings. A test of asyncio code runs on the loop that a node would use."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import gc

@@ -1,7 +1,5 @@
 """Ports for programs that cannot be told to take any free one."""
 
-from __future__ import annotations
-
 import random
 import socket
 from contextlib import ExitStack, suppress

@@ -19,8 +19,6 @@ the two tiers that CI runs, and a loud skip otherwise.
 A test with real servers is repeated once if it fails, and is then reported as flaky. No other test is.
 """
 
-from __future__ import annotations
-
 import functools
 import re
 import resource

@@ -1,7 +1,5 @@
 """A network namespace that has only loopback, for servers that listen everywhere and ask for no password."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

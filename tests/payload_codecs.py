@@ -1,7 +1,5 @@
 """A payload codec for tests. It really encrypts, and its output is random and a third larger."""
 
-from __future__ import annotations
-
 from base64 import urlsafe_b64encode
 
 from cryptography.fernet import Fernet, MultiFernet

@@ -3,8 +3,6 @@
 `gate.py` makes that a failure in the tiers that CI runs, and lists it at the end of any other run.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import sys

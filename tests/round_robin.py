@@ -1,7 +1,5 @@
 """A balancer for tests that must know exactly which node gets a call."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import count
 

@@ -1,7 +1,5 @@
 """The seeds of random tests. They are fixed, so that CI fails only because of a change to the code."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

@@ -4,20 +4,16 @@ Each test gets a schema, a prefix or a stream of its own. A test that kills a se
 starts its own with `lab.start`. The servers are driven from a thread, since each test has its own event loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable, Coroutine
 from contextlib import AbstractAsyncContextManager
 from itertools import count
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import lab
 from lab.servers.pooler import Pooler
 
-T = TypeVar("T")
-A = TypeVar("A", bound=AbstractAsyncContextManager[Any])
 _shared: dict[object, AbstractAsyncContextManager[Any]] = {}
 _loops: list[asyncio.AbstractEventLoop] = []
 _numbers = count(1)
@@ -33,7 +29,7 @@ def pooler() -> Pooler:
     return _one("pooler", lambda: Pooler(shared("postgres").addresses[0]))
 
 
-def _one(key: object, make: Callable[[], A]) -> A:
+def _one[A: AbstractAsyncContextManager[Any]](key: object, make: Callable[[], A]) -> A:
     if key not in _shared:
         made = make()
         _run(made.__aenter__())
@@ -61,7 +57,7 @@ def stop_all(*, keep_postgres: bool = False) -> None:
         loop.call_soon_threadsafe(loop.stop)
 
 
-def _run(coroutine: Coroutine[Any, Any, T]) -> T:
+def _run[T](coroutine: Coroutine[Any, Any, T]) -> T:
     if not _loops:
         loop = asyncio.new_event_loop()
         threading.Thread(target=_serve, args=(loop,), name="lab", daemon=True).start()

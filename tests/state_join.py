@@ -1,7 +1,5 @@
 """The join of two states of a mergeable value. Nodes only apply changes, and must get the same result."""
 
-from __future__ import annotations
-
 from coterie.replicated.crdt import CrdtEntries, VersionVector
 
 

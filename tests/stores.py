@@ -1,7 +1,5 @@
 """A Store that wraps the port of any engine, so that a test can watch or disturb its operations."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from coterie._core.ports.store import Store

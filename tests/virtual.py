@@ -1,7 +1,5 @@
 """A `Cluster` on the simulator's clock, whose writes can be made to go wrong one by one."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import re

@@ -3,8 +3,6 @@
 The site runs in the network namespace of the cluster's clients, so a fault drops real packets.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json
@@ -22,20 +20,6 @@ from lab.servers.keeper_client import tail
 from lab.servers.network import CLIENT
 from lab.servers.patroni import Patroni, start_patroni
 
-__all__ = [
-    "FAULTS",
-    "PLAIN_WORK",
-    "ROUTES",
-    "WORK",
-    "Effect",
-    "Fault",
-    "Note",
-    "Route",
-    "Site",
-    "deploy",
-    "numbers",
-    "work_of",
-]
 
 Route = Literal["several hosts", "HAProxy", "moving address"]
 Fault = Literal["kill", "partition", "switchover"]

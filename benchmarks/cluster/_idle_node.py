@@ -3,8 +3,6 @@
 python -m benchmarks.cluster._idle_node URL   runs a node; each job and event prints how long it has waited
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys
@@ -14,8 +12,6 @@ from coterie import App, Node, NodeConfig
 from coterie.events import Topic
 
 from .._harness import loop_factory
-
-__all__ = ["app", "topics", "workflows"]
 
 
 async def note(sent: float) -> None:

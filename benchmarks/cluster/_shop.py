@@ -3,8 +3,6 @@
 python -m benchmarks.cluster._shop URL LEASE_S GOSSIP_S   runs a node
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys
@@ -18,7 +16,6 @@ from coterie.services import client, service
 
 from .._harness import loop_factory
 
-__all__ = ["Program", "program"]
 
 _KINDS = "event", "later event", "workflow", "queued run"
 

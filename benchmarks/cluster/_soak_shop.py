@@ -4,8 +4,6 @@ Amounts are large random numbers, so that an effect that is lost and one that is
 The program keeps nothing of an order for more than `KEPT_S`. So whatever keeps growing is Coterie's.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from dataclasses import dataclass
@@ -16,7 +14,6 @@ from coterie.events import Topic, Tumbling, View
 from coterie.replicated import EventualMap, PNCounter
 from coterie.services import client, idempotent, service
 
-__all__ = ["BOOKS", "KEPT_S", "Declined", "Desk", "Order", "app"]
 
 KEPT_S = 300
 BOOKS = ("workflows", "actors", "tasks", "processes", "locks", "leaders", "schedules", "views", "eventual")

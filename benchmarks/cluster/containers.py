@@ -6,8 +6,6 @@ Real processes without peers. One table has the time until one of two idle nodes
 the time until a task begins again after its node got SIGKILL. For nodes with peers, see `crashes.py`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random
@@ -24,7 +22,6 @@ from coterie import App
 
 from .._harness import Goal, Row, Sample, compare, loop_factory, main, start_node
 
-__all__ = ["TITLE", "app", "run"]
 
 TITLE = "Waiting for an idle node, and for the takeover from a killed node, without peers"
 BEGIN_GOALS_S = {"sqlite": 0.2, "postgres": 0.2, "pgbouncer": 1.0}

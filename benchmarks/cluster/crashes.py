@@ -6,8 +6,6 @@ Real processes, on SQLite and on PostgreSQL. A caller keeps eight pieces of each
 each takes 0.1 s. A sample is the longest wait of a kind around one kill, without those 0.1 s.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import sys
@@ -27,7 +25,6 @@ from coterie.services import client, idempotent, service
 
 from .._harness import Goal, Row, Sample, compare, loop_factory, main, start_node
 
-__all__ = ["TITLE", "app", "run"]
 
 TITLE = "The longest wait after one of three nodes was killed, with a lease of 30 s"
 WORK_S, IN_FLIGHT = 0.1, 8

@@ -7,8 +7,6 @@ The nodes start, five at a time, rest, and then take one order each, which uses 
 long leases and do not gossip: with the defaults of a node, they would need more than a core while they rest.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import subprocess
@@ -28,7 +26,6 @@ from coterie._core.node import connect
 from .._harness import Row, figure, loop_factory, main, worker
 from ._shop import Program, program
 
-__all__ = ["TITLE", "run"]
 
 TITLE = "Many real nodes on one PostgreSQL, behind PgBouncer"
 NODES = 100

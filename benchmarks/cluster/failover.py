@@ -10,8 +10,6 @@ other figures count from the end of that pause. A kind of work has resumed when 
 that was placed after the fault. The last figure says when all work of the earlier orders was done.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import sys
@@ -29,7 +27,6 @@ from lab.servers.namespaces import find_obstacle
 from .._harness import Row, figure, loop_factory, main
 from ._failover import FAULTS, ROUTES, WORK, Fault, Route, Site, deploy, numbers, work_of
 
-__all__ = ["TITLE", "run"]
 
 TITLE = "A failover of PostgreSQL under load: the outage, and how much later work resumes"
 _KINDS = {"tasks": "mailed", "SQL steps": "reserved", "events": "counted"}

@@ -7,8 +7,6 @@ the ports. What an engine does to serve a watch or a wait is not among them.
     python -m benchmarks.cluster.growth --sizes 30 --details         # who asks for what
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import gc
@@ -33,7 +31,6 @@ from coterie.testing.simulation.standin import StandIn
 from .._harness import Goal, Row, Sample, compare, main
 from ._shop import program
 
-__all__ = ["TITLE", "run"]
 
 TITLE = "Growth: operations and messages of one node, by the size of the cluster"
 SIZES = (10, 30, 100)

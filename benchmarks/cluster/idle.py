@@ -7,8 +7,6 @@ server counts those. A wait lasts from before the call of a client in another pr
 function.
 """
 
-from __future__ import annotations
-
 import asyncio
 import statistics
 import subprocess
@@ -23,7 +21,6 @@ from lab import servers as lab
 from .._harness import Goal, Row, Sample, compare, loop_factory, main, worker
 from ._idle_node import app, topics, workflows
 
-__all__ = ["TITLE", "run"]
 
 TITLE = "An idle node on PostgreSQL, with 30 topics and 50 workflows"
 SETTLE_S = 15

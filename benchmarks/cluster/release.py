@@ -7,8 +7,6 @@ the cluster would have sent anyway in that time are subtracted. If the rest does
 nodes, then the cost of a whole release is linear.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from contextlib import AsyncExitStack, ExitStack
@@ -20,7 +18,6 @@ from coterie import App, Node, NodeConfig
 from .._harness import Row, Sample, compare, loop_factory, main
 from ..work._postgres import Postgres
 
-__all__ = ["TITLE", "run"]
 
 TITLE = "A rolling release: statements for each node that is replaced"
 _PAUSE_S = 2.0

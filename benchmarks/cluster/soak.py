@@ -10,8 +10,6 @@ Two nodes are never killed, and their memory is measured. Among the other benchm
 minutes.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import logging
@@ -37,7 +35,6 @@ from coterie.services import client, idempotency_key
 from .._harness import Row, figure, loop_factory, main, start_node
 from ._soak_shop import BOOKS, KEPT_S, Declined, Desk, Order, app
 
-__all__ = ["TITLE", "run"]
 
 TITLE = "All blocks together on PostgreSQL, under kills, pauses and promoted standbys"
 ORDERS_PER_S = 1.5

@@ -9,8 +9,6 @@ adds a column and an index to the table of runs, behind an open transaction that
 A start waits for as long as `db.start` and its commit take. A task waits from that call until it begins.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys
@@ -28,7 +26,6 @@ from coterie._core.engines.postgres.scripts import read_script
 
 from .._harness import Row, Sample, compare, figure, loop_factory, main, previous_source
 
-__all__ = ["LATER_ADDITIONS", "TITLE", "run"]
 
 TITLE = "An upgrade of Coterie under load: the longest waits"
 _ROOT = Path(__file__).parents[2]

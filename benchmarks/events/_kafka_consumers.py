@@ -5,8 +5,6 @@
 It answers each input line with the number of events that it has counted.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import threading
@@ -24,7 +22,6 @@ from coterie.events import Topic
 
 from .._harness import loop_factory
 
-__all__ = ["AUTO_COMMIT", "BATCHES", "PLAIN", "Order"]
 
 PLAIN = "confluent-kafka"
 AUTO_COMMIT = "FastStream, auto"

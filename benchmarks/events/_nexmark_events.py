@@ -4,35 +4,14 @@ See Tucker et al., "NEXMark: A Benchmark for Queries over Data Streams" (2008). 
 keys are those that stream processors commonly use. The events have only the fields that the queries need.
 """
 
-from __future__ import annotations
-
 import random
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from itertools import count, islice
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
-__all__ = [
-    "HOP_S",
-    "QUERIES",
-    "START",
-    "WINDOW_S",
-    "Auction",
-    "Bid",
-    "Event",
-    "Person",
-    "Result",
-    "counted",
-    "euros",
-    "generate",
-    "hottest",
-    "in_window",
-    "is_local",
-    "is_wanted",
-    "last_events",
-]
 
 START = datetime(2025, 1, 1, tzinfo=UTC)
 WINDOW_S = 10
@@ -65,8 +44,8 @@ class Bid:
     time: datetime
 
 
-Event: TypeAlias = Person | Auction | Bid
-Result: TypeAlias = tuple[str, tuple[int, int]]
+Event = Person | Auction | Bid
+type Result = tuple[str, tuple[int, int]]
 """A key and two numbers. A later result replaces an earlier one with the same key."""
 
 

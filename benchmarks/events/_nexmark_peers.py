@@ -4,8 +4,6 @@ Like Coterie, both decode their events from a SQLite file, and write their resul
 result that Bytewax repeats after a crash takes effect once. `make bench` installs Bytewax.
 """
 
-from __future__ import annotations
-
 import sqlite3
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -34,7 +32,6 @@ from ._nexmark_events import (
     is_wanted,
 )
 
-__all__ = ["bytewax", "raw"]
 
 _BATCH = 1000
 _WINDOW = timedelta(seconds=WINDOW_S)

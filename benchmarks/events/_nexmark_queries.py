@@ -1,7 +1,5 @@
 """The queries of Nexmark in Coterie. Each event takes effect once, and each result is an entry of a map."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
@@ -31,7 +29,6 @@ from ._nexmark_events import (
     last_events,
 )
 
-__all__ = ["measure"]
 
 _PATIENCE_S = 120.0
 """If results are still missing then, the benchmark fails."""

@@ -11,8 +11,6 @@ default, `ACK_FIRST`, which can lose events. All insert through the same synchro
 a commit for each event, except that `batches` uses `subscribe_many`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import time
@@ -34,7 +32,6 @@ from .._harness import Goal, Row, Sample, compare, figure, main, take_turns, wor
 from ..work.tasks import cpu_time_s, start_server
 from ._kafka_consumers import AUTO_COMMIT, BATCHES, PLAIN, Order
 
-__all__ = ["TITLE", "run"]
 
 TITLE = "Consuming from Kafka: CPU time, including the servers"
 PARTITIONS = 6

@@ -8,8 +8,6 @@ All candidates read their events from SQLite and write their results there, sync
 those of the plain loop. Bytewax keeps its state in memory, and Coterie commits it with the results.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import os
@@ -19,18 +17,16 @@ from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import TypeAlias
 
 from .._harness import Row, Sample, compare, loop_factory, main, take_turns
 from ._nexmark_events import QUERIES, Event, generate
 from ._nexmark_peers import bytewax, raw
 from ._nexmark_queries import measure
 
-__all__ = ["TITLE", "run"]
 
 TITLE = "Nexmark: events for each CPU-second, with effects once"
 
-Candidate: TypeAlias = Callable[[int, Sequence[Event], Mapping[str, tuple[int, int]], Path], float]
+type Candidate = Callable[[int, Sequence[Event], Mapping[str, tuple[int, int]], Path], float]
 """Runs a query in an empty folder, checks its results, and returns its CPU time."""
 
 

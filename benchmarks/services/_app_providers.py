@@ -22,7 +22,6 @@ from coterie.services import service
 from .._harness import PREVIOUS, loop_factory
 from .http import HOST, Order, serve_aiohttp, serve_with_uvicorn
 
-__all__ = ["BY_HAND", "SERVERS", "WITH_API_KEY", "WITH_TOKEN"]
 
 TOKEN = "a-token-for-this-benchmark"
 BY_HAND = "httpx, FastAPI"

@@ -1,7 +1,5 @@
 """The programs that `benchmarks.services.rpc` compares: each with a server and a client of one small call."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time
@@ -17,7 +15,6 @@ import msgspec
 from coterie import App
 from coterie.services import client, service
 
-__all__ = ["CANDIDATES", "CLIENTS", "ORDER", "RECEIPT", "SERVERS", "Call", "load_pyro", "serve_pyro"]
 
 HOST = "127.0.0.1"
 CLUSTER_KEY = "cluster1_" + "0" * 64

@@ -7,8 +7,6 @@ answers with its receipt. The client speaks just enough HTTP/1.1 that it is not 
 The gateway is that of one node on the memory engine, which hosts the service: no call goes between nodes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import sys
@@ -23,7 +21,6 @@ from coterie.services import ServiceSettings, service
 
 from .._harness import Goal, Row, Sample, compare, loop_factory, main, take_turns, worker
 
-__all__ = ["TITLE", "run"]
 
 TITLE = "POST of a small dataclass over HTTP"
 HOST = "127.0.0.1"

@@ -9,8 +9,6 @@ overload, with the seconds before the node has noticed it. For comparison, the s
 large to matter, which switches load shedding off.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import time
@@ -23,7 +21,6 @@ from coterie.services import service
 
 from .._harness import Goal, Row, Sample, compare, loop_factory, main, worker
 
-__all__ = ["TITLE", "run"]
 
 TITLE = "Overload: calls that are answered in time, at three times the capacity"
 CAPACITY, DEADLINE_S, CONNECTIONS = 40, 5.0, 700

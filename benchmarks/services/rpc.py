@@ -19,8 +19,6 @@ coterie answers in portions, so that both ends work at the same time where two p
 processor's time of a call, both ends together, depends on nothing but the work.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import subprocess
@@ -36,7 +34,6 @@ import psutil  # type: ignore[import-untyped]
 from .._harness import Goal, Row, Sample, compare, loop_factory, main, take_turns
 from ._rpc_peers import CANDIDATES, CLIENTS, ORDER, RECEIPT, SERVERS, Call, load_pyro, serve_pyro
 
-__all__ = ["TITLE", "compare_programs", "load", "run", "summary"]
 
 TITLE = "Calls between processes: a small dataclass in, a small dataclass back"
 GOALS = (Goal("coterie", of="grpc.aio", at_least=15),)

@@ -3,8 +3,6 @@
 python -m benchmarks.work._backlog_workers SYSTEM URL FILE
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import runpy
@@ -21,7 +19,6 @@ from coterie import App
 from .._harness import loop_factory
 from ._task_programs import say
 
-__all__ = ["Program"]
 
 _BARE_TABLE = """
 CREATE TABLE jobs (id bigserial PRIMARY KEY, cpu_ms float8, status text DEFAULT 'queued');

@@ -1,7 +1,5 @@
 """A Celery project with one empty task and no result backend. The variable BROKER names its broker."""
 
-from __future__ import annotations
-
 import os
 import time
 from importlib import import_module

@@ -1,7 +1,5 @@
 """Runs the programs of `_cell_programs.py` on one server, and watches them from the side."""
 
-from __future__ import annotations
-
 import itertools
 import subprocess
 import time
@@ -18,7 +16,6 @@ from coterie.types import Starter
 from .._harness import worker
 from ._cell_programs import Shop
 
-__all__ = ["PROGRAMS", "Cell", "Process"]
 
 PROGRAMS = "work._cell_programs"
 _COUNT = "SELECT count(*) FROM coterie.runs WHERE task = %s AND status = %s"

@@ -5,8 +5,6 @@ python -m benchmarks.work._cell_programs NAME URL pgqueuer   is PgQueuer's worke
 python -m benchmarks.work._cell_programs NAME URL COMMAND    is `coterie COMMAND`, with any further options
 """
 
-from __future__ import annotations
-
 import asyncio
 import runpy
 import sys
@@ -24,7 +22,6 @@ from coterie import App, sleep
 from .._harness import loop_factory
 from ._task_programs import say
 
-__all__ = ["MANY_QUEUES", "PER_NODE", "SQL_IN_FLIGHT", "Shop", "connect_pgqueuer"]
 
 PER_NODE = 4
 SQL_IN_FLIGHT = (16, 64)

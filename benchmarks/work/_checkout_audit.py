@@ -1,7 +1,5 @@
 """The world around the shop of `shop.py`: its orders, its payment provider, and the audit of its books."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Mapping
@@ -11,7 +9,6 @@ from aiohttp import web
 
 from ._checkout import Order
 
-__all__ = ["STOCK", "Books", "Provider", "audit", "make_order", "status_for"]
 
 ARTICLES = ("tea", "coffee", "cocoa", "sugar", "milk")
 STOCK = dict.fromkeys(ARTICLES, 10**8) | {"honey": 0}

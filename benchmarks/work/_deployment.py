@@ -1,7 +1,5 @@
 """Runs the Django project in `_site/`, and measures what its tasks cost."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import statistics
@@ -21,7 +19,6 @@ from .._harness import Sample, take_turns
 from ._postgres import Postgres
 from .tasks import cpu_time_s, read_waits, start_server
 
-__all__ = ["Cost", "Deployment", "measure_by_turns"]
 
 _SITE = "benchmarks.work._site"
 _NODE = "django coterie run --processes=4 --http=off --log-level=error"

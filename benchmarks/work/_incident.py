@@ -1,7 +1,5 @@
 """The app of `run_search.py` and `console.py`, and the stored runs of its incident."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random
@@ -19,7 +17,6 @@ from coterie._core.runs.state import Parent, Routing, RunRecord, RunRequest
 
 from ._postgres import Postgres
 
-__all__ = ["ORIGINALS", "SPAN_S", "app", "copy_rows", "recount", "relay", "relayed", "store_runs"]
 
 SPAN_S = 7 * 86400
 """The runs were started during this time."""

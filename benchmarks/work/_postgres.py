@@ -1,7 +1,5 @@
 """A PostgreSQL server that counts its work."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import ExitStack
 from typing import NamedTuple
@@ -11,7 +9,6 @@ from lab import servers as lab
 
 from .tasks import start_server
 
-__all__ = ["Counts", "Postgres"]
 
 _SETTINGS = {
     "shared_preload_libraries": "pg_stat_statements",

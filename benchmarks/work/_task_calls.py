@@ -1,10 +1,7 @@
 """A task for worker processes, which import this module."""
 
-from __future__ import annotations
-
 from coterie import App
 
-__all__ = ["app", "echo", "nothing", "spin"]
 
 app = App("bench")
 

@@ -8,8 +8,6 @@
 Each prints a line when it is ready, and the sender another when it has sent.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys
@@ -28,7 +26,6 @@ from coterie import App, Node, NodeConfig
 
 from .._harness import loop_factory
 
-__all__ = ["IN_FLIGHT", "repeat"]
 
 IN_FLIGHT = 64
 CELERY_WORKER = [

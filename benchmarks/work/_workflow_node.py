@@ -7,8 +7,6 @@
 Each prints a line when it is ready.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys
@@ -23,17 +21,6 @@ from coterie._core.ports.context import CURRENT
 
 from .._harness import Sample, loop_factory
 
-__all__ = [
-    "STEPS",
-    "app",
-    "five",
-    "holding",
-    "late_s",
-    "measure",
-    "nap",
-    "nothing",
-    "started",
-]
 
 STEPS = 5
 
@@ -100,7 +87,7 @@ async def measure(turn: Callable[[], Awaitable[object]], in_flight: int, seconds
 
 
 @asynccontextmanager
-async def started(url: str) -> AsyncGenerator[Node, None]:
+async def started(url: str) -> AsyncGenerator[Node]:
     """Run a node with the usual lease; within the block the handles work."""
     node = Node(app, NodeConfig(engine=url, http="off"))
     await node.start()

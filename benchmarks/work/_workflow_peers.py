@@ -3,8 +3,6 @@
 python -m benchmarks.work._workflow_peers PORT      serves the workflow that Restate calls
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil
@@ -26,7 +24,6 @@ from coterie._core.system import SystemEntropy
 
 from ._workflow_node import STEPS, nothing
 
-__all__ = ["find_program", "free_ports", "installed_peers", "register", "start_restate", "start_temporal"]
 
 Turn = Callable[[], Awaitable[object]]
 

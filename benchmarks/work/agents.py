@@ -9,8 +9,6 @@ tool only as a `@DBOS.step`, so it has that. `make bench` installs DBOS.
 `a token`: the time from `write` to the reader on another node, on PostgreSQL, with a token every 10 ms.
 """
 
-from __future__ import annotations
-
 import asyncio
 import statistics
 import sys
@@ -32,7 +30,6 @@ from coterie.testing import Cluster
 
 from .._harness import Goal, Row, Sample, compare, loop_factory, main, take_turns
 
-__all__ = ["TITLE", "run"]
 
 TITLE = "Agents: the CPU time of a turn, and the delay of a token"
 TURNS = 20

@@ -8,8 +8,6 @@ batch and takes the next, and nothing recovers from a crash. Only Coterie stores
 that was replaced.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import time
@@ -26,7 +24,6 @@ from .._harness import Row, Sample, compare, main, take_turns, worker
 from ._backlog_workers import Program
 from .tasks import cpu_time_s, read_waits, start_server
 
-__all__ = ["TITLE", "run"]
 
 TITLE = "A backlog of short tasks"
 TASKS = {0: 3000, 1: 1500, 10: 400}

@@ -7,8 +7,6 @@ profile, so that nothing is cached. Times include loading the console's files. `
 runs and of the steps. `plain SQL` reads the rows of the list with the obvious statement.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import socket
@@ -23,7 +21,6 @@ from .._harness import Goal, Row, Sample, compare, figure, main, percentile, sta
 from ._incident import ORIGINALS, app, copy_rows, recount, store_runs
 from ._postgres import Postgres
 
-__all__ = ["TITLE", "run"]
 
 TITLE = "The console in a browser"
 

@@ -12,8 +12,6 @@ period of the backlog's sampler. `rows` are those that statements on `run_rows` 
 the time of all statements. A command's time includes the start of Python.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import subprocess
@@ -31,7 +29,6 @@ from ._cell import PROGRAMS, Cell, Process
 from ._cell_programs import MANY_QUEUES
 from ._postgres import Postgres
 
-__all__ = ["TITLE", "run"]
 
 TITLE = "A crowded table: keys at their limit, and watching a backlog"
 TASKS = 12

@@ -15,8 +15,6 @@ Each cell has its own server and standby.
 for a pooled connection. `near` has delays of 1 ms, as within one region.
 """
 
-from __future__ import annotations
-
 import asyncio
 import statistics
 import sys
@@ -36,7 +34,6 @@ from ._cell_programs import PER_NODE, SQL_IN_FLIGHT, connect_pgqueuer
 from .backlog import INSERTS
 from .tasks import start_server
 
-__all__ = ["TITLE", "run"]
 
 TITLE = "With distance: producers, nodes and cells, when commits wait for a standby"
 ROUND_TRIP_S = 0.005

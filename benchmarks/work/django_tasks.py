@@ -14,8 +14,6 @@ servers, and all of them are counted. The cost of the request alone is subtracte
 `steady, 50 ms` has a task that sleeps. With `delay`, its acknowledgement takes a third commit.
 """
 
-from __future__ import annotations
-
 import asyncio
 import statistics
 from contextlib import ExitStack
@@ -23,7 +21,6 @@ from contextlib import ExitStack
 from .._harness import Goal, Row, Sample, compare, main
 from ._deployment import Cost, Deployment, measure_by_turns
 
-__all__ = ["TITLE", "run"]
 
 TITLE = "Tasks in Django: their cost beside Celery's"
 

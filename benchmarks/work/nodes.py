@@ -7,8 +7,6 @@ sleeps for ten round trips, and each node has four threads. So a node can begin 
 trips. The limit of `limited` is never reached. In `workflows`, the same function is a workflow's only step.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from contextlib import ExitStack, aclosing
@@ -19,7 +17,6 @@ from .._harness import Goal, Row, Sample, compare, loop_factory, main
 from ._postgres import Postgres
 from ._task_programs import repeat
 
-__all__ = ["TITLE", "run"]
 
 TITLE = "More nodes on one queue: the pace that each keeps"
 ROUND_TRIP_S = 0.1

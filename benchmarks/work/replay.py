@@ -7,8 +7,6 @@ A workflow makes 10,000 steps on SQLite and waits for a signal. A new node then 
 `runs show` reads an open run of 1,000 steps, with the arguments and the result of each.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from dataclasses import dataclass
@@ -20,7 +18,6 @@ from coterie.testing import Cluster
 
 from .._harness import Row, figure, loop_factory, main
 
-__all__ = ["TITLE", "run"]
 
 TITLE = "Replaying 10,000 steps"
 STEPS = 10_000

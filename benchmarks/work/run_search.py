@@ -10,8 +10,6 @@ the same table, without decoding any run.
 A pause is timed until an idle node knows of it. Behind the pooler, that node polls at its longest interval.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import socket
@@ -39,7 +37,6 @@ from .._harness import Goal, Row, Sample, compare, figure, main, start_node
 from ._incident import ORIGINALS, SPAN_S, app, copy_rows, relay, relayed, store_runs
 from ._postgres import Postgres
 
-__all__ = ["TITLE", "run"]
 
 TITLE = "Finding and counting runs, and pausing a queue"
 

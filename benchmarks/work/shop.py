@@ -22,8 +22,6 @@ never the sessions, the audit, the provider's client or the HTTP endpoint that t
 `repeated`: SQL steps that have committed again. Only the idempotent SQL has kept them from doing harm.
 """
 
-from __future__ import annotations
-
 import ast
 import asyncio
 import itertools
@@ -64,7 +62,6 @@ from ._checkout_audit import STOCK, Books, Provider, audit, make_order
 from ._workflow_peers import find_program, free_ports, register, start_restate, start_temporal
 from .tasks import cpu_time_s
 
-__all__ = ["TITLE", "run"]
 
 TITLE = "The whole shop: its cost, and what SIGKILL of a worker does to it"
 PROGRAMS = Path(__file__).with_name("_checkout")
@@ -284,7 +281,7 @@ def beside_the_best(
 
 
 @contextmanager
-def opened(shops: Iterable[Shop]) -> Generator[asyncio.Runner, None, None]:
+def opened(shops: Iterable[Shop]) -> Generator[asyncio.Runner]:
     """Keep the shops open, and yield the runner of their event loop."""
     stack = AsyncExitStack()
     with asyncio.Runner(loop_factory=loop_factory) as runner:

@@ -17,8 +17,6 @@ Redis, or Coterie on PostgreSQL.
 `a map`: a million inputs, stored on SQLite, until their sum is known.
 """
 
-from __future__ import annotations
-
 import asyncio
 import multiprocessing
 import operator
@@ -42,7 +40,6 @@ from .._harness import PREVIOUS, Goal, Row, Sample, compare, loop_factory, main,
 from . import _task_calls as calls
 from ._task_programs import IN_FLIGHT, repeat
 
-__all__ = ["TITLE", "run"]
 
 TITLE = "Tasks: jobs for each CPU-second, and how soon they start"
 PEERS = {"celery": 1, "dbos": 1, "pgqueuer": IN_FLIGHT, "procrastinate": IN_FLIGHT}

@@ -13,8 +13,6 @@ start-up time of a node, its memory, and how late it wakes a run after a sleep o
 copies of a real one, because running them all would take ten minutes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 import subprocess
@@ -35,7 +33,6 @@ from .._harness import Goal, Row, Sample, compare, loop_factory, main, take_turn
 from . import _workflow_node as program
 from ._workflow_peers import installed_peers
 
-__all__ = ["TITLE", "run"]
 
 TITLE = "Workflows: steps a second, and recovery time"
 COMMITS = program.STEPS + 1
@@ -67,7 +64,7 @@ async def open_coterie(url: str, stack: AsyncExitStack) -> Turn:
 
 
 @asynccontextmanager
-async def opened(engine: str, url: str) -> AsyncGenerator[dict[str, Turn], None]:
+async def opened(engine: str, url: str) -> AsyncGenerator[dict[str, Turn]]:
     """Open all candidates at `url`, in which `NAME` stands for the name of each."""
     openers = {"raw": open_raw, "coterie": open_coterie, **installed_peers(engine)}
     async with AsyncExitStack() as stack:

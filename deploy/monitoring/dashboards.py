@@ -1,7 +1,5 @@
 """Writes the Grafana dashboards in this folder. Run it after a change; a test checks that you did."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

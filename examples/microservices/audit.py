@@ -1,7 +1,5 @@
 """Compares the books of the shop's teams. It reads their databases, and asks Coterie nothing."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass

@@ -12,8 +12,6 @@ This script starts two replicas of each app behind a load balancer, on SQLite. I
 replica of each app, and audits the books. It exits with 0 only if they balance. See also simulation.py.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import itertools

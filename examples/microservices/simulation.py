@@ -4,8 +4,6 @@ cd examples/microservices
 coterie sim simulation.py
 """
 
-from __future__ import annotations
-
 import random
 import time
 from contextlib import suppress

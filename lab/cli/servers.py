@@ -1,7 +1,5 @@
 """The commands that list, install and start real engines on this machine."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import sys
@@ -19,8 +17,6 @@ from coterie.errors import InvalidArgument
 
 from .. import servers as lab
 from ..servers.registry import PLATFORMS, PROGRAMS, recipe_of
-
-__all__ = ["engine_settings", "install", "list_", "start"]
 
 
 @generator.command("start", (as_json,))

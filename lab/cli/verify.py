@@ -1,7 +1,5 @@
 """`python -m lab verify`: check that a real engine keeps its promises under faults."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os
@@ -31,7 +29,6 @@ from ..verify.workloads import DEFAULT_WORKLOADS
 from .servers import engine_settings
 from .verify_report import JsonReport, TextReport, VerifyReport
 
-__all__ = ["command"]
 
 _FOLDER = Path(".coterie") / "verify"
 

@@ -1,12 +1,9 @@
 """The output of `python -m lab verify`: a progress bar and a text report, or one JSON object."""
 
-from __future__ import annotations
-
 import contextlib
 import shlex
 from collections import Counter
 from collections.abc import Iterator
-from typing import TypeAlias
 
 from rich.progress import BarColumn, Progress, TaskID, TextColumn, TimeElapsedColumn
 
@@ -17,7 +14,6 @@ from ..verify import Judgement, Report, Run, VerifyConfig
 from ..verify.report import WorkloadReport
 from ..verify.tally import sparkline
 
-__all__ = ["JsonReport", "TextReport", "VerifyReport"]
 
 _TIMELINE_WIDTH = 40
 """How many characters a timeline has."""
@@ -113,7 +109,7 @@ class JsonReport:
         print_json({**report.to_json(), "exit_code": report.exit_code(strict=strict), "again": self.command})
 
 
-VerifyReport: TypeAlias = TextReport | JsonReport
+type VerifyReport = TextReport | JsonReport
 """Prints the progress and the report of a run, in either format."""
 
 

@@ -1,7 +1,5 @@
 """The conformance suite of the `Clock` port. The fixture is the clock itself."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from types import ModuleType
@@ -11,7 +9,6 @@ from coterie._core.ports.clock import Clock
 
 from .suite import HANG_S, Suite, check, expect
 
-__all__ = ["ClockSuite"]
 
 _CLOCK_SLACK_S = 0.003
 """Timers of a loop may fire early by its clock's resolution, a millisecond on some."""

@@ -1,20 +1,13 @@
 """Fixtures for an engine that is opened by URL. Each client opens it again, as another process would."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import aclosing, asynccontextmanager
-from typing import TypeVar
 
 from coterie._core.ports import Engine, Log, OpenEngine, SharingScope, Store
 from coterie._core.system import SystemClock, SystemEntropy
 
 from .log import LogFixture
 from .store import StoreFixture
-
-__all__ = ["log_fixture", "store_fixture"]
-
-T = TypeVar("T")
 
 
 @asynccontextmanager
@@ -85,7 +78,7 @@ class _Logs(_Clients):
         return await self.connect()
 
 
-def _offered(port: T | None) -> T:
+def _offered[T](port: T | None) -> T:
     if port is None:
         raise ValueError("the engine does not offer this port")
     return port

@@ -4,8 +4,6 @@ Entropy may be seeded, so a check may not rely on luck: the bounds are so wide t
 misses one with a probability below one in a billion.
 """
 
-from __future__ import annotations
-
 import sys
 from collections import Counter
 from types import ModuleType
@@ -15,7 +13,6 @@ from coterie._core.ports.entropy import Entropy
 
 from .suite import Suite, check, expect, expect_equal
 
-__all__ = ["EntropySuite"]
 
 _CROCKFORD = set("0123456789ABCDEFGHJKMNPQRSTVWXYZ")
 

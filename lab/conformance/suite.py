@@ -9,8 +9,6 @@ fixture around the engine under test, and raises if the promise is broken. No te
     print(report)
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import re
@@ -18,30 +16,10 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Itera
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager
 from dataclasses import dataclass
 from types import ModuleType
-from typing import Any, ClassVar, Generic, TypeVar, overload
+from typing import Any, ClassVar, overload
 
 from coterie.errors import CoterieError, Outcome
 
-__all__ = [
-    "HANG_S",
-    "Check",
-    "Failed",
-    "Report",
-    "Suite",
-    "Violation",
-    "background",
-    "check",
-    "eventually",
-    "expect",
-    "expect_equal",
-    "raises",
-    "run_check",
-    "run_suite",
-    "settle",
-]
-
-F = TypeVar("F")
-T = TypeVar("T")
 
 HANG_S = 15.0
 """The timeout for an event that a check expects. It only detects hangs, and does not test speed."""
@@ -50,7 +28,7 @@ _QUIET_S = 0.15
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Check(Generic[F]):
+class Check[F]:
     """One promise of a port, and how to see whether an engine keeps it."""
 
     name: str
@@ -63,10 +41,10 @@ class Check(Generic[F]):
 
 
 @overload
-def check(function: Callable[[F], Awaitable[None]], /) -> Check[F]: ...
+def check[F](function: Callable[[F], Awaitable[None]], /) -> Check[F]: ...
 @overload
-def check(*, when: Callable[[F], bool]) -> Callable[[Callable[[F], Awaitable[None]]], Check[F]]: ...
-def check(
+def check[F](*, when: Callable[[F], bool]) -> Callable[[Callable[[F], Awaitable[None]]], Check[F]]: ...
+def check[F](
     function: Callable[[F], Awaitable[None]] | None = None, /, *, when: Callable[[F], bool] | None = None
 ) -> Check[F] | Callable[[Callable[[F], Awaitable[None]]], Check[F]]:
     """Turn an async function into a `Check`, with the function's name, and its docstring as the promise."""
@@ -80,7 +58,7 @@ def check(
     return decorate if function is None else decorate(function)
 
 
-class Suite(Generic[F]):
+class Suite[F]:
     """The checks of one port, gathered from the modules that define them."""
 
     port: ClassVar[str]
@@ -129,7 +107,7 @@ class Report:
         return "\n".join([counts, *(str(failed) for failed in self.failed)])
 
 
-async def run_check(
+async def run_check[F](
     check: Check[F], factory: Callable[[], AbstractAsyncContextManager[F]], *, timeout_s: float = 30.0
 ) -> bool:
     """Run one check on a fixture of its own; return False if the engine does not make its promise.
@@ -144,7 +122,7 @@ async def run_check(
     return True
 
 
-async def run_suite(
+async def run_suite[F](
     suite: Suite[F],
     factory: Callable[[], AbstractAsyncContextManager[F]],
     *,
@@ -243,7 +221,7 @@ async def settle(measure: Callable[[], int]) -> int:
 
 
 @asynccontextmanager
-async def background(coroutine: Coroutine[Any, Any, T]) -> AsyncIterator[asyncio.Task[T]]:
+async def background[T](coroutine: Coroutine[Any, Any, T]) -> AsyncIterator[asyncio.Task[T]]:
     """Run `coroutine` as a task during the `with` block, and cancel the task at the end."""
     task = asyncio.ensure_future(coroutine)
     try:

@@ -6,8 +6,6 @@
 * A message or a reminder changes the state once, however often it is delivered.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from typing import NamedTuple
 
@@ -19,8 +17,6 @@ from coterie.services import ServiceSettings
 from coterie.testing.simulation.program.checks.broken import BrokenPromise
 from coterie.testing.simulation.program.recording.entries import RecordedOperation
 from coterie.testing.simulation.program.recording.history import SimulationHistory
-
-__all__ = ["ActorJudge"]
 
 
 class _Reply(NamedTuple):

@@ -4,8 +4,6 @@ The versions of a key give its writes an order. So a key becomes the list of its
 to it, and a read of a version a read of the list up to there. Deletions are left out.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -14,7 +12,6 @@ from coterie.testing.history import NEVER, Interval
 from coterie.testing.simulation.program.recording.entries import ObservedCommit, RecordedOperation
 from coterie.testing.simulation.program.recording.history import DELETED, SimulationHistory
 
-__all__ = ["as_appends"]
 
 _MAX_ELEMENTS = 1_000_000
 """The maximum total length of the lists returned by non-transactional reads. Further reads are left out."""

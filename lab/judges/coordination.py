@@ -6,16 +6,12 @@
 * A tick is run once for each attempt, not after its run is over, and with `crashed="leave"` once.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from coterie.testing.history import MODELS
 from coterie.testing.simulation.program.checks.broken import BrokenPromise
 from coterie.testing.simulation.program.recording.entries import LockAcquisition, TickRun
 from coterie.testing.simulation.program.recording.history import SimulationHistory
-
-__all__ = ["judge_coordination"]
 
 
 def judge_coordination(history: SimulationHistory) -> Iterator[BrokenPromise]:

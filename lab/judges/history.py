@@ -13,8 +13,6 @@
 * Locks and schedules: see `coordination`. Rate limits: see `rates`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 

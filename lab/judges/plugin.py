@@ -1,7 +1,5 @@
 """The simulator plugin that adds all of these checkers to a simulation."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from coterie._core.kernel.operations import Observer
@@ -16,7 +14,6 @@ from .rates import not_judged
 from .topics import judge_topics
 from .watches import Journal, RunRecords, Schedules
 
-__all__ = ["Judges"]
 
 _JOURNALS = ("reply/~", "journal/", "runs/log/", "topic/done/", "actor/step/")
 

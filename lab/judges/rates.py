@@ -11,8 +11,6 @@ A host whose clock is more than a minute behind the last one that the Store saw 
 grants a burst of its own. So periods in which clocks differ by more are not judged.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_left, bisect_right
 from collections import Counter
@@ -25,7 +23,6 @@ from coterie.testing.simulation.program.checks.broken import BrokenPromise
 from coterie.testing.simulation.program.recording.entries import RateGrant, RateHistory
 from coterie.testing.simulation.program.recording.history import SimulationHistory
 
-__all__ = ["judge_rates", "not_judged"]
 
 _MAX_SKEW_S = 60.0
 """The largest clock skew at which rate limits are checked. The rate limiter tolerates as much."""

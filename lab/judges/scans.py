@@ -7,8 +7,6 @@
 Keys are checked one by one, because a scan of several pages is not one snapshot of the map.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Iterator
@@ -22,8 +20,6 @@ from coterie.testing.simulation.program.recording.entries import (
     RecordedOperation,
 )
 from coterie.testing.simulation.program.recording.history import DELETED, SimulationHistory
-
-__all__ = ["judge_scans"]
 
 
 def judge_scans(history: SimulationHistory) -> Iterator[BrokenPromise]:

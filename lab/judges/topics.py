@@ -6,12 +6,10 @@
 * A node that has lost a partition commits nothing for it.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Hashable, Iterator, Mapping
 from operator import attrgetter
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
@@ -28,9 +26,8 @@ from coterie.testing.simulation.program.checks.broken import BrokenPromise
 from coterie.testing.simulation.program.extensions.events import EventLedger, Handled
 from coterie.testing.simulation.program.recording.history import text_of
 
-__all__ = ["judge_topics"]
 
-_Stored: TypeAlias = Mapping[tuple[int, int], Record]
+type _Stored = Mapping[tuple[int, int], Record]
 """The records of a topic by partition and offset."""
 
 

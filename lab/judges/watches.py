@@ -1,7 +1,5 @@
 """Watches of the simulated Store that record repeated steps and finished ticks, for the checkers."""
 
-from __future__ import annotations
-
 import re
 
 from msgspec.structs import replace
@@ -21,7 +19,6 @@ from coterie._core.storage.names import unquoted
 from coterie.events.consuming.parked import BATCH, PARKED
 from coterie.testing.simulation.program.recording.history import SimulationHistory
 
-__all__ = ["Journal", "RunRecords", "Schedules"]
 
 _RUN_RECORD_KEY = re.compile(r"/run/[^~][^/]*/[^/]+/$")
 

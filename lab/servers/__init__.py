@@ -10,8 +10,6 @@
 See docs/contributing/lab.md, and decision 0085 for why this package is not in the wheel.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Minimal HTTP, Redis, ZooKeeper and Kafka clients, so that health checks need no client library."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import ssl
@@ -12,7 +10,6 @@ from typing import Any
 
 from .network import Address
 
-__all__ = ["NotYet", "http_json", "kafka_brokers", "redis_command", "zookeeper_command"]
 
 _TIMEOUT_S = 2.0
 

@@ -1,7 +1,5 @@
 """Finds the server executables of engines on this machine."""
 
-from __future__ import annotations
-
 import importlib.util
 import os
 import re
@@ -18,7 +16,6 @@ from coterie.testing.postgres.programs import newest_first
 
 from .errors import LabError
 
-__all__ = ["Binary", "Recipe", "home", "locate", "unpacked"]
 
 _VERSION = re.compile(r"\d+(?:\.\d+)+")
 

@@ -1,7 +1,5 @@
 """Apache Cassandra: a ring of equal members."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re
@@ -15,7 +13,6 @@ from .binaries import Recipe
 from .driver import Driver, Member
 from .errors import LabError
 
-__all__ = ["Cassandra"]
 
 _VERSION = "5.0.9"
 _OPENED = (

@@ -1,14 +1,12 @@
 """A cluster of one engine on this machine: start it, inject faults, ask who leads, and end it."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import shutil
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from pathlib import Path
 from types import TracebackType
-from typing import Self, TypeVar
+from typing import Self
 
 from coterie.testing.postgres.folder import make_folder_for_sockets
 
@@ -20,9 +18,6 @@ from .keeper_client import KeeperHandle, tail
 from .network import CLIENT, Address, Conditions, Network, NetworkKind
 from .tls import Certificates, make_certificates
 
-__all__ = ["Cluster"]
-
-T = TypeVar("T")
 
 # A poll is not free (with PostgreSQL it starts a process), so the pauses between polls grow.
 _FIRST_POLL_S = 0.02
@@ -376,7 +371,7 @@ class Cluster:
 
     # Waiting
 
-    async def _poll(
+    async def _poll[T](
         self,
         query: Callable[[], Awaitable[T]],
         what: str,

@@ -1,7 +1,5 @@
 """Consul. It acknowledges a write when that is on the disks of a majority."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from contextlib import suppress
@@ -12,8 +10,6 @@ from .admin import NotYet, http_json
 from .binaries import Recipe
 from .driver import Driver, Leadership, Member, Site, newest_leader
 from .errors import LabError
-
-__all__ = ["Consul"]
 
 
 class Consul(Driver):

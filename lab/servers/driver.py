@@ -1,7 +1,5 @@
 """The base class of drivers, which configure, start and query the servers of one engine."""
 
-from __future__ import annotations
-
 import abc
 import asyncio
 import signal
@@ -18,8 +16,6 @@ from .errors import LabError
 from .keeper_client import KeeperHandle
 from .network import Address, Network
 from .tls import Certificates
-
-__all__ = ["Driver", "Leadership", "Member", "Options", "Site", "newest_leader"]
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -1,7 +1,5 @@
 """The exception that `lab.servers` raises."""
 
-from __future__ import annotations
-
 from coterie.errors import CoterieError, Outcome
 
 __all__ = ["LabError"]

@@ -1,7 +1,5 @@
 """etcd. It acknowledges a write when that is on the disks of a majority."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any, ClassVar
 
@@ -9,8 +7,6 @@ from .admin import NotYet, http_json
 from .binaries import Recipe
 from .driver import Driver, Leadership, Member, newest_leader
 from .errors import LabError
-
-__all__ = ["Etcd"]
 
 
 class Etcd(Driver):

@@ -3,8 +3,6 @@
 `python -m lab install` does this. What is installed already stays as it is.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import shutil
@@ -23,7 +21,6 @@ from .binaries import Binary, Recipe, home, unpacked
 from .errors import LabError
 from .registry import DRIVERS, find, recipe_of
 
-__all__ = ["install"]
 
 _BUILD_TIMEOUT_S = 1200
 _POM = """<project xmlns="http://maven.apache.org/POM/4.0.0">

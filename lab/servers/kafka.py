@@ -1,7 +1,5 @@
 """Kafka in KRaft mode: each member is a broker, and has a vote on who controls the cluster."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from pathlib import Path
@@ -11,7 +9,6 @@ from .admin import NotYet, kafka_brokers
 from .binaries import Recipe
 from .driver import Driver, Leadership, Member, newest_leader
 
-__all__ = ["Kafka"]
 
 _VERSION = "4.4.0"
 _CLUSTER_ID = "Y290ZXJpZS1sYWItMDAwMA"
@@ -129,7 +126,7 @@ class Kafka(Driver):
         async def query(member: Member) -> Leadership:
             try:  # Each member stores its last vote in this file.
                 state = json.loads((member.data / "__cluster_metadata-0" / "quorum-state").read_text())
-            except (OSError, ValueError):
+            except OSError, ValueError:
                 return Leadership(term=0, is_leader=False)
             return Leadership(term=int(state["leaderEpoch"]), is_leader=state["leaderId"] == member.index)
 

@@ -7,8 +7,6 @@ It reads one JSON object a line, `{"id", "op", ...arguments}`, and answers `{"id
 `{"id", "error"}`. When a member ends, it sends `{"exited": member, "code"}`. See `keeper_client.py`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os
@@ -27,8 +25,6 @@ from . import linux, process_tree
 from .namespaces import Namespaces, find_obstacle
 from .network import Conditions
 from .proxy import Link, Proxy
-
-__all__ = ["Keeper", "main"]
 
 
 class Keeper:

@@ -1,7 +1,5 @@
 """The client of the keeper, the supervisor process that owns a cluster's servers and proxies."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -1,6 +1,4 @@
-"""Linux system calls that Python 3.11 lacks: network namespaces, and adopting orphaned processes."""
-
-from __future__ import annotations
+"""Linux system calls: network namespaces, and adopting orphaned processes."""
 
 import os
 import sys
@@ -9,14 +7,7 @@ from contextlib import contextmanager
 
 from coterie.testing.postgres.linux import call_libc
 
-__all__ = [
-    "enter",
-    "entered",
-    "new_network",
-    "reap_orphans",
-]
 
-_CLONE_NEWNET = 0x40000000
 _PR_SET_CHILD_SUBREAPER = 36
 
 
@@ -28,13 +19,13 @@ def reap_orphans() -> None:
 
 def enter(namespace: int) -> None:
     """Move this thread into the network `namespace`, a file descriptor."""
-    call_libc("setns", namespace, _CLONE_NEWNET)
+    os.setns(namespace, os.CLONE_NEWNET)
 
 
 def new_network() -> int:
     """Return a descriptor of a new network namespace. The kernel removes it after its last use."""
     with _restored():
-        call_libc("unshare", _CLONE_NEWNET)
+        os.unshare(os.CLONE_NEWNET)
         return os.open("/proc/self/ns/net", os.O_RDONLY | os.O_CLOEXEC)
 
 

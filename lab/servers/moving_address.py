@@ -1,7 +1,5 @@
 """`MovingAddress`: one address for a server that changes, like the name of a managed database."""
 
-from __future__ import annotations
-
 import ctypes
 import socket
 import struct
@@ -11,7 +9,6 @@ from typing import Self
 
 from .network import Address
 
-__all__ = ["MovingAddress"]
 
 _SO_ATTACH_FILTER = 26
 _SO_DETACH_FILTER = 27

@@ -5,8 +5,6 @@ the members have ended. They need root, `ip` (iproute2) and `nft` (nftables). Th
 as it is.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess
@@ -14,7 +12,6 @@ from collections.abc import Iterable, Sequence
 
 from . import linux
 
-__all__ = ["Namespaces", "find_obstacle"]
 
 _SUBNET = "10.83.0"
 _TIMEOUT_S = 10

@@ -10,8 +10,6 @@
 The lab's own health checks and leader queries bypass all network faults.
 """
 
-from __future__ import annotations
-
 import random
 import socket
 import sys
@@ -22,7 +20,6 @@ from typing import Literal, NamedTuple
 from .errors import LabError
 from .keeper_client import KeeperHandle
 
-__all__ = ["CLEAR", "CLIENT", "Address", "Conditions", "Network", "NetworkKind", "reserve_port"]
 
 NetworkKind = Literal["direct", "proxy", "namespaces"]
 

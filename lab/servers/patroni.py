@@ -1,7 +1,5 @@
 """PostgreSQL under Patroni, which promotes a standby by itself. It needs root, for network namespaces."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -16,7 +14,6 @@ from .network import CLIENT
 from .postgres import Postgres
 from .registry import find
 
-__all__ = ["Patroni", "start_patroni"]
 
 # Patroni detaches PostgreSQL from itself. A namespace for process ids makes them end together.
 _CONTAINER = ("unshare", "--map-current-user", "--pid", "--mount-proc", "--kill-child")

@@ -1,7 +1,5 @@
 """`Pooler`: PgBouncer in front of a PostgreSQL of the lab."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from contextlib import suppress
@@ -13,8 +11,6 @@ from coterie.testing.postgres.folder import make_folder_for_sockets
 from .keeper_client import KeeperHandle
 from .network import Address, reserve_port
 from .registry import find
-
-__all__ = ["Pooler"]
 
 
 class Pooler:

@@ -1,7 +1,5 @@
 """PostgreSQL: one member, or a primary with two streaming replicas of which one is promoted by hand."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import shutil
@@ -19,7 +17,6 @@ from .binaries import Recipe
 from .driver import Driver, Member
 from .errors import LabError
 
-__all__ = ["Postgres"]
 
 _DATABASE = "coterie"
 _QUERY_S = 3.0

@@ -1,7 +1,5 @@
 """Signals for a process and its descendants, which with PostgreSQL are in several process groups."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess
@@ -10,7 +8,6 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
-__all__ = ["all_stopped", "descendants", "destroy", "destroy_children", "owner_of", "send"]
 
 _PROC = Path("/proc")
 

@@ -4,8 +4,6 @@ A cut holds bytes back instead of dropping them, since TCP would retransmit them
 lost segment costs the time of a retransmission. Both sides see what they would see in a real cut: silence.
 """
 
-from __future__ import annotations
-
 import asyncio
 import enum
 import random
@@ -22,7 +20,6 @@ from coterie._core.concurrency.background import cancel_and_wait
 from . import linux
 from .network import CLEAR, Conditions
 
-__all__ = ["Link", "Proxy"]
 
 _RETRANSMISSION_S = 0.2
 _RETRIES = 20

@@ -1,7 +1,5 @@
 """RabbitMQ, for clients of AMQP 0-9-1. The members find each other without Erlang's port mapper, epmd."""
 
-from __future__ import annotations
-
 import secrets
 import shutil
 from collections.abc import Sequence
@@ -13,7 +11,6 @@ from .binaries import Recipe
 from .driver import Driver, Member
 from .errors import LabError
 
-__all__ = ["RabbitMQ"]
 
 _PORT_MAPPER = """-module(erl_epmd).
 -compile(export_all).

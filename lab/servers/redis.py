@@ -1,7 +1,5 @@
 """Valkey and Redis: one member, or a primary with two replicas of which one is promoted by hand."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from typing import ClassVar
@@ -12,8 +10,6 @@ from .admin import NotYet, redis_command
 from .binaries import Recipe
 from .driver import Driver, Member
 from .errors import LabError
-
-__all__ = ["Redis", "Valkey"]
 
 
 class Redis(Driver):

@@ -1,7 +1,5 @@
 """The engines and tools that the lab can find, install and start, by name."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from importlib.metadata import version
 
@@ -18,7 +16,6 @@ from .redis import Redis, Valkey
 from .spanner import Spanner
 from .zookeeper import ZooKeeper
 
-__all__ = ["DRIVERS", "ENGINES", "PLATFORMS", "PROGRAMS", "driver_of", "find", "recipe_of"]
 
 DRIVERS: Mapping[str, type[Driver]] = {
     driver.name: driver

@@ -1,7 +1,5 @@
 """Google's emulator of Spanner. It has no disk and no logins, and runs one transaction at a time."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from pathlib import Path
@@ -13,7 +11,6 @@ from .binaries import Recipe
 from .driver import Driver, Member, Site
 from .errors import LabError
 
-__all__ = ["Spanner"]
 
 _DATABASE = "projects/lab/instances/lab/databases/coterie"
 
@@ -23,7 +20,7 @@ def _read_version(program: Path) -> str:
     try:
         noted = program.resolve().parents[2] / ".install" / "cloud-spanner-emulator.snapshot.json"
         return str(json.loads(noted.read_text())["components"][0]["version"]["version_string"])
-    except (OSError, ValueError, LookupError):
+    except OSError, ValueError, LookupError:
         return "unknown"
 
 

@@ -1,7 +1,5 @@
 """Creates a database in Spanner's emulator, which starts without any."""
 
-from __future__ import annotations
-
 import grpc
 import grpc.aio
 from google.cloud.spanner_admin_database_v1.types import CreateDatabaseRequest
@@ -10,7 +8,6 @@ from google.cloud.spanner_admin_instance_v1.types import CreateInstanceRequest
 from .admin import NotYet
 from .network import Address
 
-__all__ = ["create_database"]
 
 _OPTIONS = [("grpc.enable_http_proxy", 0), ("grpc.use_local_subchannel_pool", 1)]
 

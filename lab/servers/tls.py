@@ -1,7 +1,5 @@
 """Certificates of a temporary authority, made with the `openssl` program and valid for a week."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import ssl
@@ -11,7 +9,6 @@ from urllib.parse import urlencode
 
 from .errors import LabError
 
-__all__ = ["Certificates", "make_certificates"]
 
 _DAYS = "7"
 

@@ -1,7 +1,5 @@
 """Apache ZooKeeper. It acknowledges a write when that is on the disks of a majority."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import ClassVar
@@ -10,7 +8,6 @@ from .admin import NotYet, zookeeper_command
 from .binaries import Recipe
 from .driver import Driver, Leadership, Member, newest_leader
 
-__all__ = ["ZooKeeper"]
 
 _VERSION = "3.9.6"
 _STATE = re.compile(r"Zxid: (\w+)\s+Mode: (\w+)")

@@ -1,7 +1,5 @@
 """One client's connection to the system under test."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 
@@ -12,7 +10,6 @@ from .systems.lab_cluster import OnlyRows
 from .systems.system import System
 from .target import Target
 
-__all__ = ["ClientEngine"]
 
 _OPEN_S = 10.0
 

@@ -1,7 +1,5 @@
 """The configuration of a run."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Annotated
@@ -11,8 +9,6 @@ from coterie.errors import InvalidArgument
 
 from .plan import CLASSES, DEFAULT_CLASSES
 from .workloads import DEFAULT_WORKLOADS, WORKLOADS
-
-__all__ = ["VerifyConfig"]
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)

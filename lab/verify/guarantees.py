@@ -1,7 +1,5 @@
 """The guarantees that an engine declares. They decide whether a violation is a bug, or is expected."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass
 
@@ -9,7 +7,6 @@ from coterie._core.ports import Consistency, Durability, LogGuarantees, StoreGua
 
 from .workload import Promise
 
-__all__ = ["DeclaredGuarantees"]
 
 _NEEDED_DURABILITY = {
     "kill": Durability.PROCESS_CRASH,

@@ -1,7 +1,5 @@
 """Checks the recorded history of a workload against the workload's consistency properties (promises)."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass
@@ -11,7 +9,6 @@ from coterie.testing.history import History, Verdict, check
 from .guarantees import DeclaredGuarantees
 from .workload import Promise, Workload
 
-__all__ = ["PROGRESS", "Judgement", "Standing", "judge", "judge_progress"]
 
 PROGRESS = "works again after the faults"
 

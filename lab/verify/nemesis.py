@@ -1,7 +1,5 @@
 """Injects the faults of a plan into a system, one after the other, and undoes them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -13,7 +11,6 @@ from coterie.errors import CoterieError, Outcome, Unavailable
 from .plan import Fault
 from .systems.system import System
 
-__all__ = ["InjectedFault", "Nemesis"]
 
 _HEAL_ATTEMPTS = 2
 

@@ -1,7 +1,5 @@
 """The program of the workload `topics`: parcels that pass through two topics and two consumer groups."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import secrets
@@ -13,7 +11,6 @@ from coterie import App, Retry, Transaction
 from coterie.errors import CoterieError, Outcome, Unavailable
 from coterie.events import Topic
 
-__all__ = ["WITH_IDS", "Parcels"]
 
 WITH_IDS = "ids"
 """The key prefix of the events that are published with ids, and therefore through the outbox."""

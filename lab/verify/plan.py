@@ -3,13 +3,10 @@
 The plan is repeatable. What the operating system and the engine make of it is not.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
-__all__ = ["CLASSES", "DEFAULT_CLASSES", "Fault", "plan_faults", "random_for"]
 
 CLASSES = {
     "kill": "SIGKILL of a member, which is started again on its data",

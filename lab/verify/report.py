@@ -1,7 +1,5 @@
 """The results of a verification run, and their JSON form."""
 
-from __future__ import annotations
-
 import json
 import shlex
 from collections import Counter
@@ -18,8 +16,6 @@ from .nemesis import InjectedFault
 from .plan import Fault
 from .tally import Tally
 from .workload import Workload
-
-__all__ = ["Report", "WorkloadReport"]
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)

@@ -1,7 +1,5 @@
 """Carries out a run: clients and faults, healing, and the last reads."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Sequence
@@ -21,7 +19,6 @@ from .systems.system import System
 from .workload import Action, Client, Workload
 from .workloads import DEFAULT_WORKLOADS, WORKLOADS
 
-__all__ = ["Run", "WorkloadRun"]
 
 _FINISH_S = 15.0
 """How long a client may take to finish its last action when the time is over."""

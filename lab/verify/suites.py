@@ -1,13 +1,10 @@
 """The conformance suites on a server that runs already, and may hold somebody's data."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from functools import partial
 from itertools import count
-from typing import TypeVar
 
 from coterie._core.engines import find_storage
 from coterie._core.node.engines import open_engine
@@ -19,10 +16,6 @@ from coterie.errors import CoterieError, InvalidArgument
 
 from ..conformance import LogSuite, Report, StoreSuite, log_fixture, run_suite, store_fixture
 from ..servers.registry import DRIVERS
-
-__all__ = ["ScratchNamespaces"]
-
-F = TypeVar("F")
 
 
 class ScratchNamespaces:
@@ -57,7 +50,7 @@ class ScratchNamespaces:
             yield await run(LogSuite(), partial(self._fixture, log_fixture))
 
     @asynccontextmanager
-    async def _fixture(
+    async def _fixture[F](
         self, make: Callable[[OpenEngine, str], AbstractAsyncContextManager[F]]
     ) -> AsyncIterator[F]:
         async with self._new_namespace() as (url, _), make(open_engine, url) as fixture:

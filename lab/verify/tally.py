@@ -1,7 +1,5 @@
 """Counts operations by outcome over time."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
@@ -9,7 +7,6 @@ from itertools import pairwise
 
 from coterie.testing.history import Interval
 
-__all__ = ["Bucket", "Tally", "percentile", "sparkline"]
 
 _BUCKETS = 120
 _BARS = "▁▂▃▄▅▆▇█"

@@ -1,10 +1,8 @@
 """The operations that workloads perform, carried out on an engine's store and log."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -22,9 +20,6 @@ from coterie.replicated.large.on_rows import OnRows
 from .parcels import Parcels
 from .trips import Trips
 
-__all__ = ["ACCOUNTS", "OPENING_BALANCE", "PARTITIONS", "Lock", "MicroOperation", "Target"]
-
-T = TypeVar("T")
 
 MicroOperation = tuple[str, str, Any]
 """A step of a transaction: ("append", key, element), or ("r", key, None), whose result replaces the None."""
@@ -253,7 +248,7 @@ def _number(value: int) -> bytes:
     return str(value).encode()
 
 
-async def _retry_conflicts(attempt: Callable[[], Awaitable[T]]) -> T:
+async def _retry_conflicts[T](attempt: Callable[[], Awaitable[T]]) -> T:
     """Run a transaction, and retry it a few times if it raises `Conflict`."""
     for _ in range(_ATTEMPTS - 1):
         try:
@@ -263,7 +258,7 @@ async def _retry_conflicts(attempt: Callable[[], Awaitable[T]]) -> T:
     return await attempt()
 
 
-async def _without_effect(request: Awaitable[T]) -> T:
+async def _without_effect[T](request: Awaitable[T]) -> T:
     """Await a request that changes nothing, and mark its errors as `not_applied`."""
     try:
         return await request

@@ -1,7 +1,5 @@
 """The program of the workload `workflows`: trips that are booked and paid as a whole, or not at all."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Mapping
@@ -11,7 +9,6 @@ from typing import Any
 from coterie import App, Transaction, deadline, sleep, step, step_key
 from coterie.errors import Cancelled, Parked
 
-__all__ = ["BOOKINGS", "Trips"]
 
 BOOKINGS = ("flight", "hotel", "car")
 _RESPONSE_TIMEOUT_S = 15.0

@@ -1,7 +1,5 @@
 """Verifies an engine: from a configuration to a report."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -16,8 +14,6 @@ from .report import Report, WorkloadReport
 from .run import Run
 from .systems import System, system_for
 from .tally import Tally
-
-__all__ = ["verify"]
 
 
 async def verify(

@@ -1,7 +1,5 @@
 """The parts of a workload: a generator of actions, a client that performs them, and properties to check."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
@@ -13,7 +11,6 @@ from coterie.testing.history import Interval, Recorder
 
 from .target import Target
 
-__all__ = ["Action", "Client", "Promise", "Workload", "distinct"]
 
 _PER_CLIENT = 1_000_000
 

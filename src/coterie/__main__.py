@@ -4,8 +4,6 @@ import gc
 
 from ._core.system.signals import obey_sigterm
 
-__all__ = ["main"]
-
 
 def main() -> None:
     """Run the command line, and exit."""

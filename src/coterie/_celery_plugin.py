@@ -6,8 +6,6 @@ Commands such as `celery inspect` do not set up Django, so nothing else would re
 import click
 from kombu.transport import TRANSPORT_ALIASES
 
-__all__ = ["command"]
-
 TRANSPORT_ALIASES["coterie"] = "coterie.celery.transport:Transport"
 
 command = click.Command(

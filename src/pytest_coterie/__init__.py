@@ -4,8 +4,6 @@ pytest imports this package in every project that has Coterie installed. It is t
 and loads the real plugins only when they are needed.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from functools import partial

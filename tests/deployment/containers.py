@@ -4,8 +4,6 @@ Each container is a process tree with an empty folder, and with a network namesp
 It reaches PgBouncer through a Unix socket, and the test reaches a web container in the same way.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import os

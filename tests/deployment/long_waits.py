@@ -1,7 +1,5 @@
 """Asks the doctor about the one fault that a deployment test never heals."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Awaitable, Callable
 from typing import Any

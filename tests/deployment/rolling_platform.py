@@ -1,7 +1,5 @@
 """Runs the apps in `rolling/` on the previous release of Coterie or on this one, and reads their books."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sqlite3

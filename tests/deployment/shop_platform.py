@@ -4,8 +4,6 @@ Each replica has a network namespace with one link, to the hub. The hub forwards
 reach only the servers in the hub: HAProxy and the payment provider. It reaches PgBouncer by a Unix socket.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import os

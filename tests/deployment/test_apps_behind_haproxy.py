@@ -6,8 +6,6 @@ HAProxy, which replaces every tenth response with a 503. The oracle reads the da
 A fourth app has a wrong URL from the start, and its doctor must name the provider and the remedy.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import runpy

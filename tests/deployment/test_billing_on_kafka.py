@@ -8,8 +8,6 @@ The guide promises the plain client only at-least-once delivery if it runs toget
 the group back with a lag. So they never run together, and the shop pauses while the nodes stop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

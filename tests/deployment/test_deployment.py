@@ -7,8 +7,6 @@ For locks, leaders, limits, actors, events and services, see `warehouse_oracle.p
 One task waits through the outages and the kill for a quota that is used up, and the doctor must name it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

@@ -7,8 +7,6 @@ Work must go on while the former primary is still silent, because its return wou
 With synchronous replication, one run waits through all failovers, and the doctor must name it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Iterable

@@ -4,8 +4,6 @@ Debian 13 stands in for the base images. Kubernetes has one node, and neither ku
 enforces its network policies.
 """
 
-from __future__ import annotations
-
 import shutil
 import signal
 import time

@@ -11,8 +11,6 @@ One run of the depot waits for a carrier that never comes back. The depot is the
 so the minute after which the doctor reports that wait overlaps the upgrade and the rollback.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

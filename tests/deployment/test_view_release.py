@@ -3,8 +3,6 @@
 The nodes share only PostgreSQL, behind PgBouncer, and have the default settings. Orders keep arriving.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

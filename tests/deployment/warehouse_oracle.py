@@ -1,7 +1,5 @@
 """Drives the app `warehouse` of the test project, and judges it by its files and its own tables."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import time

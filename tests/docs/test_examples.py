@@ -9,8 +9,6 @@ Two more comments keep the scaffolding out of the reader's sight. `<!-- test` be
 ends with `-->`. `<!-- in Cluster(app) -->` runs the next block in that cluster, and lets it use `await`.
 """
 
-from __future__ import annotations
-
 import ast
 import asyncio
 import inspect

@@ -1,7 +1,5 @@
 """The README and the first examples of two guides, followed as a reader would."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex
@@ -79,7 +77,7 @@ def test_the_workflow_survives_its_node_and_repeats_only_the_open_step(
     monkeypatch.setenv("COTERIE_HTTP", "off")
 
     @contextmanager
-    def working(command: str) -> Generator[None, None, None]:
+    def working(command: str) -> Generator[None]:
         words, _, comment = command.partition("&   # prints: ")
         expected = [f"{line}\n" for line in comment.split(", ")]
         with subprocess.Popen(words.split(), cwd=folder, stdout=subprocess.PIPE, text=True) as node:

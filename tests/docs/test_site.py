@@ -1,7 +1,5 @@
 """The docs site builds."""
 
-from __future__ import annotations
-
 import runpy
 import subprocess
 import sys

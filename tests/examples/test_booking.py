@@ -1,7 +1,5 @@
 """The example of a saga: a trip is booked once or not at all, whichever write its node dies at."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The example of the CAP theorem passes its own checks, and prints both sides of the partition."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

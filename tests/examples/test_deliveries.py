@@ -1,7 +1,5 @@
 """The bakery names the delivery that the mill has rewritten."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The commands in deploy/compose.yaml and deploy/kubernetes.yaml run the project that they deploy."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

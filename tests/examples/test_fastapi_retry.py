@@ -1,7 +1,5 @@
 """Under uvicorn, examples/fastapi_retry.py finishes a failed order without charging again."""
 
-from __future__ import annotations
-
 import os
 import socket
 import subprocess

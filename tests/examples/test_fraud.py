@@ -1,7 +1,5 @@
 """The fraud example flags three orders within a minute, and no others."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """examples/kafka: both versions store and publish invoices, without a broker. See also tests/deployment."""
 
-from __future__ import annotations
-
 import importlib
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """The main job balances the books of the shop, and says so when those of a broken shop do not."""
 
-from __future__ import annotations
-
 import ast
 import json
 import os

@@ -1,7 +1,5 @@
 """examples/microservices: an undo is safe in any order, and the books balance. See also tests/deployment."""
 
-from __future__ import annotations
-
 import importlib
 import os
 import subprocess

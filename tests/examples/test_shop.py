@@ -1,7 +1,5 @@
 """The example shop: an order is sold and charged once or not at all, whichever write its node dies at."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from contextlib import aclosing

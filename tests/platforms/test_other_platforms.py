@@ -1,7 +1,5 @@
 """A newcomer's first steps under an emulation of macOS, and the refusal of Windows."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

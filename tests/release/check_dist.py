@@ -3,8 +3,6 @@
 Only `make dist` runs this file, which is why its name does not begin with `test_`.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import subprocess
@@ -108,7 +106,10 @@ CASES = [
     case("cassandra", "cryptography", "engines/integration/cassandra -k logins", NIGHTLY),
     case("spark", "pydantic", "integrations/integration/hadoop/test_spark_source.py -k columns", NIGHTLY),
 ]
-"""An extra, what else its tests need, and a few of them. Only `make test-all` installs the servers of the marked ones."""
+"""An extra, what else its tests need, and a few of them.
+
+Only `make test-all` installs the servers of the marked ones.
+"""
 
 IMPORT_ALL = """
 import importlib, pkgutil, coterie

@@ -1,7 +1,5 @@
 """Fences and checks of versions, which refuse the writes of a former owner or of a stale reader."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

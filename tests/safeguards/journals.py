@@ -1,7 +1,5 @@
 """Journals and other records, which keep work that runs again from repeating its effects."""
 
-from __future__ import annotations
-
 from itertools import count
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Leases, which tell an owner when to stop and the other nodes when to take over."""
 
-from __future__ import annotations
-
 import pytest
 
 from coterie._core.cluster.leases import StoreLease

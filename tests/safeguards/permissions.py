@@ -1,7 +1,5 @@
 """Permissions, which decide what a caller may do."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Any
 

@@ -4,19 +4,17 @@ A mutant that no longer fits the code breaks everything, so any test would seem 
 here: at once if its parameters do not fit, and at the end of `without` if it has stumbled while it ran.
 """
 
-from __future__ import annotations
-
 import inspect
 import traceback
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from functools import wraps
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 import pytest
 
-Breaker: TypeAlias = Callable[[pytest.MonkeyPatch], None]
+type Breaker = Callable[[pytest.MonkeyPatch], None]
 """Takes a safeguard away, by replacing or wrapping whole functions. Its docstring says what is then wrong."""
 
 BREAKERS: dict[str, Breaker] = {}

@@ -1,7 +1,5 @@
 """Two ways to change what a function does without touching its source."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """`run_until_idle` does not wait out backoffs, and its timeout says why runs are still open."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """The boundary between the core and the extensions, as far as import-linter cannot see it."""
 
-from __future__ import annotations
-
 import ast
 import os
 import re

@@ -1,7 +1,5 @@
 """The docs are up to date where a machine can tell."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

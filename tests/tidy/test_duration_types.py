@@ -1,7 +1,5 @@
 """Every duration that the public API takes is annotated to accept a `timedelta`."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 

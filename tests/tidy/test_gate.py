@@ -1,7 +1,5 @@
 """Markers sort the tests into tiers, and a run says what it cost and what it did not test."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

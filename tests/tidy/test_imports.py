@@ -1,7 +1,5 @@
 """A process that only starts tasks loads neither the operator's tools nor the worker."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

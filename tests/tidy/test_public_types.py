@@ -1,7 +1,5 @@
 """Users can annotate their code without importing a private module."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from pathlib import Path

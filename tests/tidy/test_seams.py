@@ -1,7 +1,5 @@
 """The rules that keep the seams between packages, and towards libraries, from growing."""
 
-from __future__ import annotations
-
 import ast
 import functools
 import re

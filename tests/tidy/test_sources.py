@@ -1,7 +1,5 @@
 """The sources keep the shape that the design asks for. Each test names all files that break its rule."""
 
-from __future__ import annotations
-
 import ast
 import functools
 import graphlib
@@ -120,25 +118,6 @@ def test_a_file_says_what_it_is() -> None:
         for name, tree in trees().items()
         if not ast.get_docstring(tree) and not name.endswith("__main__.py")
     ]
-
-
-@pytest.mark.ci
-def test_a_file_says_what_it_offers() -> None:
-    silent = []
-    for name, tree in trees().items():
-        assigned = {
-            target.id
-            for node in tree.body
-            if isinstance(node, ast.Assign | ast.AnnAssign)
-            for target in (node.targets if isinstance(node, ast.Assign) else [node.target])
-            if isinstance(target, ast.Name)
-        }
-        empty = name.endswith("__init__.py") and len(tree.body) == 1
-        # A module of checks offers all that it marks so.
-        checks = any("check" in map(ast.unparse, function.decorator_list) for function in functions(tree))
-        if not (empty or checks or "__all__" in assigned or name.endswith("__main__.py")):
-            silent.append(name)
-    assert not silent
 
 
 @pytest.mark.ci

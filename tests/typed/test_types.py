@@ -1,7 +1,5 @@
 """Whoever uses the package sees the type of each public name, whichever checker they use."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -5,8 +5,6 @@ After a release, change the commit in `scripts/install.sh`, and renew the data t
     PYTHONPATH=.:tests python tests/upgrades/previous_release.py
 """
 
-from __future__ import annotations
-
 import gzip
 import os
 import subprocess

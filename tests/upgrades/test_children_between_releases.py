@@ -1,7 +1,5 @@
 """A list of top-level runs is exact before the migration, and for the rows that release 0.4 has written."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Release 0.4 evaluates cron expressions itself, and this one with cronsim. They must agree on the ticks."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """A Django project with Celery tasks is upgraded from the previous release."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import time

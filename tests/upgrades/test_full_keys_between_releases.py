@@ -1,7 +1,5 @@
 """A node of the previous release works on the new routines, and finishes runs that were set aside."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

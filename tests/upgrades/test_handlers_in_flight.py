@@ -1,7 +1,5 @@
 """A handler that release 0.4 has begun repeats no effect, although 0.4 digested events differently."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

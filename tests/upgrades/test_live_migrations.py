@@ -3,8 +3,6 @@
 The current release adds no column or index to its tables, so these tests add what a later one might.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """`coterie migrate` carries data that the previous release really wrote."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys
@@ -9,7 +7,6 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 import psycopg
@@ -28,7 +25,6 @@ from coterie.errors import CoterieError
 
 pytestmark = [pytest.mark.ci, pytest.mark.timeout(300)]
 
-T = TypeVar("T")
 
 needs_postgres = pytest.mark.servers("postgres")
 
@@ -103,7 +99,7 @@ def test_an_old_web_process_can_start_runs_after_the_migration(empty: str) -> No
     assert node.returncode == 0
 
 
-def with_store(url: str, use: Callable[[Store], Awaitable[T]]) -> T:
+def with_store[T](url: str, use: Callable[[Store], Awaitable[T]]) -> T:
     async def open_and_use() -> T:
         engine = await open_engine(url, clock=SystemClock(), entropy=SystemEntropy())
         try:

@@ -1,7 +1,5 @@
 """Release 0.4 reads and continues runs that have failed attempts, links to children, or failed calls."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

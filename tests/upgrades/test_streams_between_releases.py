@@ -1,7 +1,5 @@
 """A stream between two apps outlasts a long pause, although release 0.4 knows no heartbeats."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

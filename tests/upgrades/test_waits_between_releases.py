@@ -1,7 +1,5 @@
 """Release 0.4 knows no waits. Beside this release, it neither fails work that waits nor leaves a trace."""
 
-from __future__ import annotations
-
 import json
 import socket
 import sqlite3

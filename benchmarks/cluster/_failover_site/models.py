@@ -10,8 +10,8 @@ from django.db import models, transaction
 class Effect(models.Model):
     """No constraint prevents a second row, so that the oracle would see it."""
 
-    kind: "models.TextField[str, str]" = models.TextField()
-    number: "models.BigIntegerField[int, int]" = models.BigIntegerField()
+    kind: models.TextField[str, str] = models.TextField()
+    number: models.BigIntegerField[int, int] = models.BigIntegerField()
 
     class Meta:
         db_table = "effects"

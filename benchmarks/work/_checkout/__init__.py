@@ -5,8 +5,6 @@ is declined. The environment says where things are: SHOP_PORT, SHOP_DATABASE, SH
 for the system's own server. A process prints a line when it is ready.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Awaitable, Callable

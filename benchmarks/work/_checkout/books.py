@@ -1,7 +1,5 @@
 """The SQLAlchemy sessions through which every shop with SQL reaches `books.sql`."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import asdict
 
@@ -10,7 +8,6 @@ from sqlalchemy.orm import Session
 
 from . import Order
 
-__all__ = ["commit", "engine"]
 
 _URL = make_url(os.environ["SHOP_DATABASE"]).set(drivername="postgresql+psycopg")
 engine = create_engine(_URL, pool_size=12)

@@ -6,8 +6,6 @@
 It needs PAYMENTS_ADDRESS, and COTERIE_APP_NAME_URL and COTERIE_APP_NAME_TOKEN for INVENTORY and SHIPPING.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from dataclasses import dataclass

@@ -6,8 +6,6 @@
 No SQL here looks for a repeated reservation: a step's call commits its transactions once.
 """
 
-from __future__ import annotations
-
 import os
 from dataclasses import dataclass
 

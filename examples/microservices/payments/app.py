@@ -3,8 +3,6 @@
 python app.py 127.0.0.1:9000
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from concurrent.futures import ThreadPoolExecutor

@@ -4,8 +4,6 @@ python app.py         creates the tables
 coterie run app.py    runs a replica; it needs COTERIE_APP_CHECKOUT_URL and COTERIE_APP_CHECKOUT_TOKEN
 """
 
-from __future__ import annotations
-
 import os
 from dataclasses import dataclass
 

@@ -3,8 +3,6 @@
 Start at `fixture.py`, which defines the argument of every check in `topics.py` and `records.py`.
 """
 
-from __future__ import annotations
-
 from types import ModuleType
 from typing import ClassVar
 

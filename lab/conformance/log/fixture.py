@@ -1,14 +1,11 @@
 """What the suite needs to know about the log under test, and helpers for its checks."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Protocol
 
 from coterie._core.ports.guarantees import Durability, SharingScope
 from coterie._core.ports.log import Log, Record, Stored
 
-__all__ = ["TOPIC", "LogFixture", "append", "durable", "everything", "several_clients", "values"]
 
 TOPIC = "topic"
 

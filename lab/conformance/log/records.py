@@ -1,7 +1,5 @@
 """Checks of a log's records: appending, reading, waiting and trimming."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable

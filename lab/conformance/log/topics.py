@@ -1,7 +1,5 @@
 """Checks of how a log creates, lists and deletes topics and their partitions."""
 
-from __future__ import annotations
-
 import asyncio
 
 from coterie._core.ports.log import Log, Record

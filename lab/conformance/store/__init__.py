@@ -4,8 +4,6 @@ Start at `fixture.py`, which defines the argument of every check. Each other mod
 port's contract, beginning with `commits.py`.
 """
 
-from __future__ import annotations
-
 from types import ModuleType
 from typing import ClassVar
 

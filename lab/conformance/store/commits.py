@@ -1,7 +1,5 @@
 """Checks of sequential commits: versions, version checks, fences, deletes and limits."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

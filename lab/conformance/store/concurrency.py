@@ -1,7 +1,5 @@
 """Checks that concurrent commits are atomic and linearizable, even if some are cancelled."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """What the suite needs to know about the store under test, and helpers for its checks."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Protocol
 
@@ -9,22 +7,6 @@ from coterie._core.ports.guarantees import Durability, SharingScope
 from coterie._core.ports.store import ChangeBatch, Check, Commit, Entry, Put, Store
 
 from ..suite import eventually
-
-__all__ = [
-    "Replay",
-    "StoreFixture",
-    "contents",
-    "durable",
-    "lease_ttl_s",
-    "multi_key",
-    "put",
-    "put_all",
-    "several_clients",
-    "single_key",
-    "until_gone",
-    "versions",
-    "view",
-]
 
 
 class StoreFixture(Protocol):

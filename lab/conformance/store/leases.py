@@ -1,7 +1,5 @@
 """Checks of how leases are granted, renewed and ended, and that their entries are deleted with them."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 

@@ -1,7 +1,5 @@
 """Checks of a store's declared guarantees, and of closing and reopening it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 

@@ -3,8 +3,6 @@
 These checks are for engines that make fences, ranges or leases out of several requests.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable
 from contextlib import suppress

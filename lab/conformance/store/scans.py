@@ -1,7 +1,5 @@
 """Checks of a store's scans: their order, prefixes and pagination."""
 
-from __future__ import annotations
-
 from coterie._core.ports.store import Commit, Store
 from coterie.errors import InvalidArgument
 

@@ -1,7 +1,5 @@
 """Checks that a watch delivers a snapshot, and then the changes of every commit, whole and in order."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager

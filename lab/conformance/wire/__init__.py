@@ -4,8 +4,6 @@ Start at `fixture.py`. Most checks let its `Service` listen on one node, call it
 what both ends saw.
 """
 
-from __future__ import annotations
-
 from types import ModuleType
 from typing import ClassVar
 

@@ -1,7 +1,5 @@
 """What the suite needs to know about the wire under test, and the handlers that it calls."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
@@ -14,19 +12,6 @@ from coterie._core.ports.wire import Channel, Failure, Handlers, Listener, Reque
 from coterie.errors import Outcome
 
 from ..suite import HANG_S, Violation, eventually
-
-__all__ = [
-    "Service",
-    "WireFixture",
-    "call",
-    "connected",
-    "decoded",
-    "encoded",
-    "framed",
-    "gather_items",
-    "leave",
-    "wait_pending",
-]
 
 
 def encoded(value: object) -> bytes:
@@ -143,7 +128,7 @@ class Service:
                 return b"x" * value
         return value
 
-    async def _stream(self, request: Request) -> AsyncGenerator[bytes, None]:
+    async def _stream(self, request: Request) -> AsyncGenerator[bytes]:
         value = self.record(request)
         self.running += 1
         complete = False
@@ -219,7 +204,7 @@ async def gather_items(stream: AsyncIterator[bytes], *, most: int | None = None)
 
 async def leave(stream: AsyncIterator[bytes]) -> None:
     """Leave a stream early. The port promises `aclose`, which the type `AsyncIterator` does not name."""
-    async with aclosing(cast("AsyncGenerator[bytes, None]", stream)):
+    async with aclosing(cast("AsyncGenerator[bytes]", stream)):
         pass
 
 

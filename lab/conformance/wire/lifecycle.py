@@ -1,7 +1,5 @@
 """Checks of how a wire loses, drains and closes connections."""
 
-from __future__ import annotations
-
 import asyncio
 
 from coterie.errors import CoterieError, Outcome, Unavailable

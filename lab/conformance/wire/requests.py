@@ -1,7 +1,5 @@
 """Checks of a wire's requests: replies, failures, deadlines, cancellation and isolation."""
 
-from __future__ import annotations
-
 import asyncio
 from contextvars import ContextVar
 
@@ -123,7 +121,7 @@ async def a_handler_that_cancels_itself_is_an_error(fixture: WireFixture) -> Non
     async with connected(fixture) as (_service, _listener, channel):
         try:
             await call(channel, "cancel")
-        except (Failure, CoterieError):
+        except Failure, CoterieError:
             pass
         else:
             raise Violation("the request was answered")

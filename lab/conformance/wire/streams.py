@@ -1,7 +1,5 @@
 """Checks of a wire's streams (order, flow control and early ends), and of its datagrams."""
 
-from __future__ import annotations
-
 import asyncio
 
 from coterie._core.ports.wire import Failure

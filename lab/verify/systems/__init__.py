@@ -9,8 +9,6 @@ Start reading at `system.py`, the interface through which clients connect and fa
     nodes         any of these, plus three Coterie nodes that run the app in `node`
 """
 
-from __future__ import annotations
-
 from coterie._core.engines import find_engine, find_storage, keeps_events, keeps_state
 from coterie._core.ports import mask_url
 from coterie.errors import InvalidArgument

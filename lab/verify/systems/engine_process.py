@@ -1,7 +1,5 @@
 """A proxy for an engine that is open in a child process, which can be killed and paused."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import os
@@ -16,7 +14,6 @@ from typing import Any, cast
 from coterie._core.ports import Log, Store
 from coterie.errors import Outcome, Unavailable
 
-__all__ = ["Child", "Process", "read_message", "write_message"]
 
 _RESPONSE_TIMEOUT_S = 8.0
 """The timeout of a call to the child. It exceeds the engine's own, so only a paused child reaches it."""

@@ -1,7 +1,5 @@
 """A cluster that the lab starts for the run."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from coterie._core.engines import find_engine, load_reference
@@ -13,7 +11,6 @@ from coterie._core.system import SystemClock, SystemEntropy
 from ... import servers as lab
 from .system import System
 
-__all__ = ["LabSystem", "OnlyRows"]
 
 _ALL = frozenset({"kill", "pause", "partition", "restart"})
 _LEADER_S = 3.0

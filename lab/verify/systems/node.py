@@ -3,8 +3,6 @@
 It ends at once when the process that started it does.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 
@@ -14,7 +12,6 @@ from coterie.testing.postgres.linux import die_with_parent
 from ..parcels import Parcels
 from ..trips import Trips
 
-__all__ = ["app"]
 
 if "VERIFY_PARENT" in os.environ:  # Else it is only imported.
     die_with_parent(int(os.environ["VERIFY_PARENT"]))

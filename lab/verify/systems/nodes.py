@@ -1,7 +1,5 @@
 """A system under test that consists of an engine and Coterie nodes. Faults are injected into both."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys
@@ -23,7 +21,6 @@ from ..trips import Trips
 from .engine_process import Child
 from .system import System
 
-__all__ = ["NodeSystem"]
 
 _NODES = 3
 _LEASE_S = 3.0

@@ -1,7 +1,5 @@
 """Two engines that are verified together, such as `postgres+kafka`: one keeps the state, one the events."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import AsyncExitStack
 from itertools import cycle
@@ -9,8 +7,6 @@ from itertools import cycle
 from coterie._core.ports import Engine
 
 from .system import System
-
-__all__ = ["PairSystem"]
 
 
 class PairSystem(System):

@@ -1,7 +1,5 @@
 """An engine that runs already, named by its URL. No faults are done to it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from coterie._core.node.engines import open_engine
@@ -9,8 +7,6 @@ from coterie._core.ports import Engine, SharingScope
 from coterie._core.system import SystemClock, SystemEntropy
 
 from .system import System
-
-__all__ = ["RunningSystem"]
 
 
 class RunningSystem(System):

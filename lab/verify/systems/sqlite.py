@@ -1,7 +1,5 @@
 """Several processes that share one SQLite file, as the nodes of a program on one machine do."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import sqlite3
@@ -17,7 +15,6 @@ from coterie.errors import CoterieError, Unavailable
 from .engine_process import Process
 from .system import System
 
-__all__ = ["ProcessSystem"]
 
 _ROLE_S = 0.5
 

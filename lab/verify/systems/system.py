@@ -1,7 +1,5 @@
 """The interface of a system under test: clients open its engine, and faults are injected into its members."""
 
-from __future__ import annotations
-
 import abc
 from collections.abc import Mapping
 from types import TracebackType
@@ -12,8 +10,6 @@ from coterie.errors import Outcome, Unavailable
 
 from ..parcels import Parcels
 from ..trips import Trips
-
-__all__ = ["System"]
 
 
 class System(abc.ABC):

@@ -5,8 +5,6 @@ python -m lab.verify.systems.worker PARENT URL
 It ends in an orderly way at the end of its input, and at once when the process PARENT ends.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import os
@@ -20,8 +18,6 @@ from coterie._core.system import SystemClock, SystemEntropy
 from coterie.testing.postgres.linux import die_with_parent
 
 from .engine_process import read_message, write_message
-
-__all__ = ["main"]
 
 
 async def _serve(engine: Engine, requests: asyncio.StreamReader, answers: asyncio.StreamWriter) -> None:

@@ -4,8 +4,6 @@ In each file, `_actions` generates a client's actions, `_perform` executes one o
 the history, and a `Workload` lists the properties that the history must have.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from types import MappingProxyType
 

@@ -1,7 +1,5 @@
 """Transactions that append to lists and read them: the lists show in which order all happened."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator, Sequence
 from itertools import count
@@ -11,7 +9,6 @@ from coterie.testing.history import Interval
 from ..target import MicroOperation, Target
 from ..workload import Action, Client, Promise, Workload, distinct
 
-__all__ = ["APPEND"]
 
 _LEVELS = ("strict serializable", "serializable", "snapshot isolation", "read committed")
 """The isolation levels, the strongest first."""

@@ -1,14 +1,10 @@
 """A bank: transactions move money between accounts, and none is made or lost."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 
 from ..target import ACCOUNTS, OPENING_BALANCE, Target
 from ..workload import Action, Client, Promise, Workload
-
-__all__ = ["BANK"]
 
 
 def _actions(rng: random.Random, _client: int) -> Iterator[Action]:

@@ -1,7 +1,5 @@
 """Locks: leases with fencing tokens, whose holders are sometimes slower than their lease."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Iterator
@@ -9,7 +7,6 @@ from collections.abc import Iterator
 from ..target import Lock, Target
 from ..workload import Action, Client, Promise, Workload
 
-__all__ = ["LOCK"]
 
 _TTL_S = 2.0
 """How long a lock lasts if its holder does not release it: the shortest lease that every engine grants."""

@@ -1,7 +1,5 @@
 """Logs: some operations append records, others read on from where the client stopped."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 from itertools import count
@@ -9,7 +7,6 @@ from itertools import count
 from ..target import PARTITIONS, Target
 from ..workload import Action, Client, Promise, Workload, distinct
 
-__all__ = ["LOG"]
 
 _MARK_CLIENT = 999
 

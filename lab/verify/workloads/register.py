@@ -1,7 +1,5 @@
 """Registers: read, write and compare-and-set on a few keys for which all clients contend."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 from itertools import count
@@ -9,7 +7,6 @@ from itertools import count
 from ..target import Target
 from ..workload import Action, Client, Promise, Workload, distinct
 
-__all__ = ["REGISTER"]
 
 _KEYS = ("a", "b", "c")
 

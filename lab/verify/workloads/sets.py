@@ -3,8 +3,6 @@
 In a large map, they are added with `durable=True` and read with `fresh=True`.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
@@ -14,7 +12,6 @@ from itertools import count
 from ..target import Target
 from ..workload import Action, Client, Promise, Workload, distinct
 
-__all__ = ["LARGE", "SET"]
 
 _ACTIONS_PER_SET = 50
 """After this many actions a client goes on to the next set, since each read returns a whole one."""

@@ -1,7 +1,5 @@
 """Topics: events for consumer groups on nodes that are killed and paused, as the engine is."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator, Sequence
 from itertools import count
@@ -12,7 +10,6 @@ from ..parcels import WITH_IDS
 from ..target import Target
 from ..workload import Action, Client, Promise, Workload, distinct
 
-__all__ = ["TOPICS"]
 
 _ACTIONS_PER_KEY = 200
 """After this many publishes a client moves on to new keys, so that each key's list of events stays short."""

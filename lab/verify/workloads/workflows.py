@@ -1,7 +1,5 @@
 """Workflows: trips of several steps on nodes that are killed and paused, as the engine is."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator, Sequence
 from itertools import count
@@ -11,8 +9,6 @@ from coterie.errors import Outcome, Unavailable
 from ..target import Target
 from ..trips import BOOKINGS
 from ..workload import Action, Client, Promise, Workload, distinct
-
-__all__ = ["WORKFLOWS"]
 
 
 def _actions(rng: random.Random, client: int) -> Iterator[Action]:

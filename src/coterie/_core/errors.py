@@ -6,8 +6,6 @@ retried. `UNKNOWN` means that the operation may or may not have had an effect. T
 `UNKNOWN`.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Iterable
 from datetime import timedelta

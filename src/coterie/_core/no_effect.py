@@ -4,14 +4,10 @@ An option without effect is refused. If the previous release accepted it, it cau
 release first.
 """
 
-from __future__ import annotations
-
 import functools
 import logging
 
 from .errors import InvalidConfiguration
-
-__all__ = ["refuse_option", "warn_of_deprecated", "warn_of_old_name", "warn_of_option"]
 
 _log = logging.getLogger("coterie")
 

@@ -16,8 +16,6 @@ Every public duration also accepts a `timedelta`. A function converts it on entr
 declared for type checkers, has the wider type.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Collection, Mapping
@@ -25,31 +23,11 @@ from dataclasses import KW_ONLY, dataclass
 from datetime import timedelta
 from functools import cache
 from types import NoneType, UnionType
-from typing import Annotated, Literal, TypeVar, Union, get_args, get_origin, get_type_hints
+from typing import Annotated, Literal, Union, get_args, get_origin, get_type_hints
 
 import msgspec
 
 from .errors import CoterieError, InvalidArgument, InvalidConfiguration, most_similar
-
-__all__ = [
-    "DAY_S",
-    "Count",
-    "Field",
-    "Range",
-    "Seconds",
-    "Share",
-    "StringPattern",
-    "Timeout",
-    "check_choice",
-    "check_fields",
-    "check_known",
-    "checked_delay",
-    "field_rules",
-    "in_seconds",
-    "unit_of",
-]
-
-T = TypeVar("T")
 
 DAY_S = 86400
 
@@ -289,7 +267,7 @@ def _join_with_or(values: tuple[object, ...]) -> str:
     return f"{', '.join(first)} or {last}"
 
 
-def in_seconds(duration: T | timedelta) -> T | float:
+def in_seconds[T](duration: T | timedelta) -> T | float:
     """Return the seconds of a `timedelta`, and any other value as it is."""
     return duration.total_seconds() if isinstance(duration, timedelta) else duration
 

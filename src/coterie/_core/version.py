@@ -1,7 +1,5 @@
 """The version of Coterie."""
 
-__all__ = ["PREVIOUS_RELEASE", "__version__"]
-
 __version__ = "0.5.0"
 
 PREVIOUS_RELEASE = "0.4"

@@ -5,8 +5,6 @@ progress. The target gets a record of the move, which lets nodes continue the so
 (see `moved.py`). No node starts on the target until that record says that the copy is complete.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import math
@@ -43,8 +41,6 @@ from coterie._core.storage.retention import Retention
 from coterie._core.storage.versions import check_format
 from coterie._core.system import SystemClock, SystemEntropy
 from coterie._core.tasks.block import WorkflowBlock
-
-__all__ = ["Copied", "copy_data"]
 
 _PAGE_BYTES = 8 * 1024 * 1024
 _APPEND_RECORDS = 100

@@ -4,8 +4,6 @@ The records of the previous release have the current format, so only PostgreSQL'
 migrate. See decision 101.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 
@@ -19,8 +17,6 @@ from coterie._core.ports.engine import SchemaMigrations
 from coterie._core.ports.store import Commit, Store
 from coterie._core.storage.versions import markers, predates_markers, verify_markers
 from coterie._core.system import SystemClock, SystemEntropy
-
-__all__ = ["has_older_data", "lacks_schema", "migrate", "pending_migrations", "schema_script"]
 
 
 async def pending_migrations(app: Declarations, config: NodeConfig) -> list[str]:

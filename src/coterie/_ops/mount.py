@@ -1,14 +1,11 @@
 """Implements `app.asgi()`, which runs a node inside the application's own ASGI server."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from functools import partial
-from typing import TypeVar
 
 import msgspec
 
@@ -28,10 +25,6 @@ from coterie._core.telemetry.log_output import configure
 from .http import Gateway, GatewayConfig
 from .http.problems import PROBLEM_HEADERS, problem_of
 from .http.request import ASGIApp, AsgiMessage, Receive, Scope, Send
-
-__all__ = ["MountedNode", "asgi"]
-
-T = TypeVar("T")
 
 _LOOP_S = 30.0
 
@@ -58,7 +51,7 @@ async def _relay(node: Node, app: ASGIApp, scope: Scope, receive: Receive, send:
         await _call_on(there, app, scope, partial(_call_on, here, receive), partial(_call_on, here, send))
 
 
-async def _call_on(
+async def _call_on[T](
     loop: asyncio.AbstractEventLoop, function: Callable[..., Awaitable[T]], *args: object
 ) -> T:
     async def call() -> T:

@@ -1,7 +1,5 @@
 """`coterie security can`: what a principal may do, and why."""
 
-from __future__ import annotations
-
 import sys
 from typing import Annotated
 
@@ -16,8 +14,6 @@ from coterie._ops.cli.output import echo, print_json, print_table
 from coterie.errors import InvalidArgument
 
 from .permissions import permissions_of
-
-__all__ = ["can"]
 
 
 @command("security can", (as_json,))

@@ -1,9 +1,7 @@
 """The functions with which an app grants roles and restricts its maps, tasks and workflows."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
-from typing import TypedDict, TypeVar, Unpack, cast, overload
+from typing import TypedDict, Unpack, cast, overload
 
 from coterie import App, Workflow
 from coterie._core.maps.kinds import maps_of
@@ -11,11 +9,6 @@ from coterie.errors import InvalidConfiguration
 
 from .permissions import permissions_of
 from .rules import Grant, Role, Who
-
-__all__ = ["grant", "restrict"]
-
-
-D = TypeVar("D")
 
 
 class _Rules(TypedDict, total=False):
@@ -42,9 +35,9 @@ def grant(app: App, role: Role, *, to: Iterable[str] = ()) -> Role:
 
 
 @overload
-def restrict(app: App, declaration: D, /, **rules: Unpack[_Rules]) -> D: ...
+def restrict[D](app: App, declaration: D, /, **rules: Unpack[_Rules]) -> D: ...
 @overload
-def restrict(app: App, /, **rules: Unpack[_Rules]) -> Callable[[D], D]: ...
+def restrict[D](app: App, /, **rules: Unpack[_Rules]) -> Callable[[D], D]: ...
 def restrict(app: App, declaration: object = None, /, **rules: Unpack[_Rules]) -> object:
     """Restrict the principals on whose behalf the app's code may use a map, a task or a workflow.
 

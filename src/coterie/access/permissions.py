@@ -1,13 +1,11 @@
 """Decides who may do what: role-based access control, with conditions. No I/O."""
 
-from __future__ import annotations
-
 import functools
 import logging
 import re
 from collections.abc import Callable, Iterator, Mapping
 from fnmatch import translate
-from typing import ClassVar, TypeAlias
+from typing import ClassVar
 
 from coterie import App, Authorizer, Principal, Workflow
 from coterie._core.errors import most_similar
@@ -16,8 +14,6 @@ from coterie._core.node.extensions import Extension
 from coterie.errors import InvalidConfiguration
 
 from .rules import ANYONE, MEMBERS, Grant, Question, Role, Rule, Who, allow
-
-__all__ = ["AccessBlock", "Permissions", "permissions_of"]
 
 _log = logging.getLogger("coterie.security")
 
@@ -30,7 +26,7 @@ _BUILT_IN = {
     ("view", "console"): "coterie:console",
     ("manage", "the cluster"): "coterie:operate",
 }
-Held: TypeAlias = frozenset[str | Role]
+type Held = frozenset[str | Role]
 _TWO_AUTHORIZERS = "the app {!r} has rules or grants, and also an authorizer of its own"
 _MAX_CACHED = 10_000
 _MISS: tuple[None, Held] = (None, frozenset())

@@ -1,30 +1,14 @@
 """The roles, rules and grants with which an app says who may do what. `Permissions` enforces them."""
 
-from __future__ import annotations
-
 import inspect
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import Any, TypeAlias, TypeVar, cast
+from typing import Any, cast
 
 import msgspec
 
 from coterie import Principal
 from coterie.errors import InvalidConfiguration
-
-__all__ = [
-    "ANYONE",
-    "MEMBERS",
-    "Grant",
-    "Question",
-    "Role",
-    "Rule",
-    "Who",
-    "allow",
-    "rule_of",
-]
-
-F = TypeVar("F", bound=Callable[..., object])
 
 _KINDS = ("user", "group", "service", "cert", "app")
 
@@ -96,7 +80,7 @@ class Rule(msgspec.Struct, frozen=True):
     def __str__(self) -> str:
         return " or ".join(map(str, self.who))
 
-    def __call__(self, function: F) -> F:
+    def __call__[F: Callable[..., object]](self, function: F) -> F:
         marked: Any = function
         # The marker attribute is only looked up on methods. On any other function, the rule would silently
         # have no effect.
@@ -111,7 +95,7 @@ class Rule(msgspec.Struct, frozen=True):
         return function
 
 
-Who: TypeAlias = str | Role | Rule
+type Who = str | Role | Rule
 
 
 def allow(*who: str | Role, when: Callable[[Question], bool] | None = None) -> Rule:

@@ -5,8 +5,6 @@ neither another task nor the Store. Whenever memory and the Store may disagree, 
 clients resend their messages to a new one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import copy
 from collections.abc import Awaitable, Callable
@@ -41,8 +39,6 @@ from .recovery import Unfinished, count_failure, find_unfinished
 from .saving import Saver
 from .stored import StoredActor
 from .turns import Turn
-
-__all__ = ["Activation"]
 
 _THREADS_TIMEOUT_S = 600.0
 """How long a failed turn waits for the threads that its method started."""
@@ -546,7 +542,7 @@ async def _joining_threads_on_error(work: Awaitable[object]) -> object:
     ATTEMPT_THREADS.set(threads)
     try:
         return await work
-    except (Exception, asyncio.CancelledError):
+    except Exception, asyncio.CancelledError:
         await threads.wait_for_threads(_THREADS_TIMEOUT_S)
         raise
     finally:

@@ -1,7 +1,5 @@
 """The queries and actions with which operators inspect actors, and cancel or resume their reminders."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec
@@ -19,19 +17,6 @@ from .node_requests import ACTIVATIONS, ACTORS, EDITED, ActiveActor, NodeActors
 from .parked import end, resume
 from .records import PARTITIONS, group_keys, partition_of, read_reminder
 from .spec import ActorSpec
-
-__all__ = [
-    "ActorDetail",
-    "ActorType",
-    "Actors",
-    "activations",
-    "actor",
-    "actors",
-    "cancel_reminder",
-    "reminders",
-    "resume_reminder",
-]
-
 
 _Listed = Annotated[Limit, Cli(default=50, most=10_000, help="Show at most this many.")]
 

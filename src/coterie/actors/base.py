@@ -1,10 +1,8 @@
 """The base class of an application's actors."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from datetime import timedelta
-from typing import Any, ClassVar, Generic, Self, TypeVar, TypeVarTuple
+from typing import Any, ClassVar, Self
 
 from coterie._core.ranges import in_seconds
 from coterie.errors import InvalidArgument
@@ -12,15 +10,8 @@ from coterie.events import Topic
 
 from .turns import effects_of
 
-__all__ = ["Actor", "group_commit", "reentrant"]
 
-E = TypeVar("E")
-F = TypeVar("F", bound=Callable[..., object])
-S = TypeVar("S")
-Ts = TypeVarTuple("Ts")
-
-
-class Actor(Generic[S]):
+class Actor[S]:
     """An object with a key and durable state, which handles one message at a time.
 
     A message is a call of a public method. When the method returns, a single commit saves the state, the
@@ -57,7 +48,7 @@ class Actor(Generic[S]):
         The hook has 5 seconds to finish. Its changes are not saved, and it does not run after a crash.
         """
 
-    def remind(
+    def remind[*Ts](
         self,
         method: Callable[[*Ts], Awaitable[object]],
         *args: *Ts,
@@ -85,7 +76,7 @@ class Actor(Generic[S]):
         """Cancel a reminder, if it is set."""
         effects_of(self).cancel_reminder(_name_of(self, method), name)
 
-    def start_timer(
+    def start_timer[*Ts](
         self,
         method: Callable[[*Ts], Awaitable[object]],
         *args: *Ts,
@@ -101,7 +92,7 @@ class Actor(Generic[S]):
         """Cancel the timer of a method, if there is one."""
         effects_of(self).cancel_timer(_name_of(self, method))
 
-    def emit(self, topic: Topic[E], event: E) -> None:
+    def emit[E](self, topic: Topic[E], event: E) -> None:
         """Publish `event` in this message's commit, so if and only if the message takes effect."""
         effects_of(self).emit(topic, event)
 
@@ -120,7 +111,7 @@ def _name_of(actor: Actor[Any], method: Callable[..., object]) -> str:
     return method.__name__
 
 
-def reentrant(method: F) -> F:
+def reentrant[F: Callable[..., object]](method: F) -> F:
     """Let a read-only method of an actor run while the actor is busy, even as part of a call cycle.
 
     The method sees the last saved state. If it changes the state, the call raises `InvalidArgument`.
@@ -129,7 +120,7 @@ def reentrant(method: F) -> F:
     return method
 
 
-def group_commit(method: F) -> F:
+def group_commit[F: Callable[..., object]](method: F) -> F:
     """Let a method of an actor begin while earlier changes are being saved, so that a burst shares commits.
 
     Without it, each message waits for the commit of the previous one. The caller gets its reply only after

@@ -1,7 +1,5 @@
 """The block that hosts actors on a node and routes calls to them."""
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 import itertools
@@ -46,8 +44,6 @@ from .placement import CAN_READ, Placement
 from .records import PARTITIONS, group_keys
 from .resources import Resources
 from .spec import KEY, ActorSpec
-
-__all__ = ["ActorBlock"]
 
 _HANDOVER_S = 2.0
 """How long a closed partition waits for its last turns. Slower turns run again on the new owner."""

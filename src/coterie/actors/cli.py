@@ -1,7 +1,5 @@
 """`coterie actors`: where actors live, which are hot, and their reminders."""
 
-from __future__ import annotations
-
 import time
 from types import SimpleNamespace
 
@@ -15,9 +13,6 @@ from coterie._ops.cli.output import echo, pick, print_json, print_rows
 from .admin import ActorDetail, Actors, activations, actor, actors, reminders
 from .doctor import ReminderSummary
 from .node_requests import ActiveActor
-
-__all__ = ["GROUPS", "active", "overview", "reminders_", "show"]
-
 
 GROUPS = {"actors": "Show where actors live, which are hot, and their reminders."}
 

@@ -4,8 +4,6 @@ A `ServiceBinding` first applies the policy, as for any call of a service. A mes
 the owner is a reachable peer, and otherwise through the engine (see `EngineRoute`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 
@@ -31,8 +29,6 @@ from coterie.services.resilience import Load
 from .placement import Placement
 from .records import RETRY_WINDOW_S, Interrupted, Moved, partition_of
 from .spec import KEY, ActorSpec
-
-__all__ = ["ActorRemote"]
 
 _MAX_DEPTH = 32
 _MAX_PAUSE_S = 0.5

@@ -1,7 +1,5 @@
 """Detects actors that wait for each other, across nodes, and fails one call of each deadlock."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator, Sequence
@@ -16,8 +14,6 @@ from coterie.errors import CallCycle, CoterieError
 
 from .mailbox import Mailbox
 from .turns import Turn
-
-__all__ = ["DeadlockDetector"]
 
 
 class MailboxWait(NamedTuple):

@@ -1,7 +1,5 @@
 """The decorator with which an app declares actor types."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, TypeVar, Unpack
 
@@ -17,14 +15,11 @@ from .base import Actor
 from .block import ActorBlock
 from .spec import ActorClass, ActorOptions, ActorSpec
 
-__all__ = ["actor"]
-
-A = TypeVar("A", bound="Actor[Any]")
 _HOOKS = ("on_activate", "on_passivate")
 _RESERVED = {"key", "state", *(name for name in vars(Actor) if not name.startswith("_"))}
 
 
-def actor(app: App, /, **options: Unpack[ActorOptions]) -> Callable[[type[A]], type[A]]:
+def actor[A: Actor[Any]](app: App, /, **options: Unpack[ActorOptions]) -> Callable[[type[A]], type[A]]:
     """Declare an actor type: a subclass of `Actor[State]`. `ActorOptions` describes the options.
 
     Call its public methods with `client(app, cls).for_key(key)`. This also declares a service and a strong

@@ -1,7 +1,5 @@
 """The checks of `coterie doctor` for actors: parked or failing reminders and messages, and hot actors."""
 
-from __future__ import annotations
-
 import msgspec
 
 from coterie._core.kernel.runtime import Runtime
@@ -13,8 +11,6 @@ from coterie._ops.doctor.diagnosis import MAX_COUNTED, Facts
 
 from .records import UNFINISHED, read_reminder
 from .spec import ActorSpec
-
-__all__ = ["CHECKS", "ReminderSummary", "actor_findings", "find_reminders"]
 
 CHECKS = DoctorChecks({
     "actor_parked": DoctorCheck(

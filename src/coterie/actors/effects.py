@@ -1,7 +1,5 @@
 """`Effects`: the reminders, timers and events of a turn, which are saved with the state."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import Any, NamedTuple
@@ -19,8 +17,6 @@ from coterie.services.calling.remote import stored_call
 from .records import Reminder, derived_id, encode, read_reminder
 from .spec import ActorMethod
 from .stored import StoredActor
-
-__all__ = ["ActorTimer", "Effects"]
 
 _MIN_PERIOD_S = 0.01
 

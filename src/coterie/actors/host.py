@@ -1,7 +1,5 @@
 """`ActorHost`: the partitions and the activations of one actor type on a node."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 from collections import OrderedDict
@@ -20,8 +18,6 @@ from .resources import Resources
 from .spec import ActorMethod, ActorSpec
 from .stored import OwnedPartition, StoredActor
 from .turns import Turn
-
-__all__ = ["ActorHost", "Partition"]
 
 _SWEEP_S = 2.0
 _POLL_S = 0.005

@@ -5,8 +5,6 @@ deletes the record. An activation that finds one runs that message before any ot
 the journal replays what it has already done. The record is a reminder, so it also wakes the actor.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from coterie._core.cluster.claims import Lost
@@ -16,8 +14,6 @@ from coterie.errors import Conflict, TooLarge, Unavailable
 from .effects import Effects
 from .records import ERROR_BYTES, ActorMessage, Interrupted, Reminder, encode
 from .stored import StoredActor
-
-__all__ = ["TurnIntent", "commit_intent"]
 
 
 class TurnIntent:

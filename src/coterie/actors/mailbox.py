@@ -1,12 +1,8 @@
 """Makes the messages of one actor run one at a time, in the order of their arrival."""
 
-from __future__ import annotations
-
 import asyncio
 
 from .turns import Turn
-
-__all__ = ["Mailbox"]
 
 
 class Mailbox:

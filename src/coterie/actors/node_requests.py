@@ -1,12 +1,8 @@
 """The requests that operators' tools send to nodes about their actors, and the responses."""
 
-from __future__ import annotations
-
 import msgspec
 
 from coterie._core.cluster.node_requests import NodeRequest
-
-__all__ = ["ACTIVATIONS", "ACTORS", "EDITED", "ActiveActor", "NodeActors"]
 
 
 class NodeActors(msgspec.Struct, frozen=True):

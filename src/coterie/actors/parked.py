@@ -3,8 +3,6 @@
 These functions change only the Store. Their caller must notify the nodes.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from msgspec.structs import replace
@@ -31,8 +29,6 @@ from .records import (
     read_reminder,
 )
 from .spec import ActorSpec
-
-__all__ = ["delete_journal", "end", "resume"]
 
 
 async def resume(store: Store, spec: ActorSpec, entry: Entry, *, restart: bool) -> None:

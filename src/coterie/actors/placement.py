@@ -3,8 +3,6 @@
 During a rolling upgrade, it also moves a partition to a node whose version can decode a message.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 
@@ -19,8 +17,6 @@ from coterie.services import ServiceBlock
 
 from .records import PARTITIONS, group_keys
 from .spec import ActorSpec
-
-__all__ = ["CAN_READ", "Placement"]
 
 CAN_READ = NodeRequest[tuple[str, str, bytes], bool]("actor_can_read", has_payloads=True)
 _REQUEST_TIMEOUT_S = 1.0

@@ -8,8 +8,6 @@ actor/reply/<message id>                         an `ActorReply`; it expires
 actor/step/<message id>/...                      the journal of a message, until the message has ended
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable
 from zlib import crc32
@@ -26,28 +24,6 @@ from coterie._core.storage.names import quoted
 from coterie.errors import Diverged, Outcome, Unavailable
 from coterie.events.partitions.keys import GroupKeys
 from coterie.services.outcomes import Redirect
-
-__all__ = [
-    "ERROR_BYTES",
-    "PARTITIONS",
-    "REPLY",
-    "RETRY_WINDOW_S",
-    "UNFINISHED",
-    "ActorKeys",
-    "ActorMessage",
-    "ActorReply",
-    "Interrupted",
-    "Moved",
-    "Reminder",
-    "derived_id",
-    "encode",
-    "group_keys",
-    "is_intent",
-    "partition_of",
-    "read_message",
-    "read_reminder",
-    "read_reply",
-]
 
 PARTITIONS = 64
 """The number of partitions of each actor type.

@@ -1,7 +1,5 @@
 """Finds and finishes a message that was interrupted after a side effect. `intents` stores such messages."""
 
-from __future__ import annotations
-
 import asyncio
 import shlex
 from collections.abc import Awaitable, Callable
@@ -17,8 +15,6 @@ from .intents import TurnIntent, commit_intent
 from .records import UNFINISHED, ActorMessage, encode, read_message, read_reminder
 from .stored import StoredActor
 from .turns import Turn
-
-__all__ = ["Unfinished", "count_failure", "find_unfinished"]
 
 _BRIEF_OUTAGE_S = 1.0
 """Callers wait out an outage of an unfinished message this long. A timeout would cost them an attempt."""

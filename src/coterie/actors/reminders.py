@@ -5,8 +5,6 @@ was postponed or cancelled costs one read. The commit that saves a reminder's ef
 the reminder.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress
@@ -32,8 +30,6 @@ from .resources import Resources
 from .schedule import MAX_IN_MEMORY
 from .stored import OwnedPartition
 from .turns import Turn
-
-__all__ = ["Reminders"]
 
 _MAX_RUNNING = 16
 _POLL_S = 30.0

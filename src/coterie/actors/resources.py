@@ -1,7 +1,5 @@
 """The dependencies that all actors of one type share on a node."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import logging
@@ -25,8 +23,6 @@ from coterie.services import ServiceSettings
 from .placement import Placement
 from .records import RETRY_WINDOW_S, Interrupted, Moved, partition_of
 from .spec import ActorMethod, ActorSpec
-
-__all__ = ["Resources"]
 
 _log = logging.getLogger("coterie.actors")
 
@@ -121,7 +117,7 @@ class Resources:
         """Log and suppress an error of background work. `Interrupted` and `Moved` are not logged."""
         try:
             yield
-        except (Interrupted, Moved):
+        except Interrupted, Moved:
             pass
         except Exception:  # noqa: BLE001 - the actor's code may raise anything
             _log.exception("%s failed with an unexpected error", what)

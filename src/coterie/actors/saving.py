@@ -4,8 +4,6 @@ Turns that end while a commit is in flight share the next one. Each commit check
 the ownership of the partition, and that none of its messages has a reply yet.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable
@@ -19,8 +17,6 @@ from coterie.errors import CoterieError, InvalidArgument, LeaseLost, TooLarge
 from .records import Interrupted
 from .stored import StoredActor
 from .turns import Turn
-
-__all__ = ["Saver"]
 
 _MAX_BATCH_BYTES = 128 * 1024
 """Turns share a commit until their replies, reminders and events reach this size."""

@@ -1,12 +1,8 @@
 """An in-memory index of the times at which the reminders of one partition are due."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Iterable
-
-__all__ = ["MAX_IN_MEMORY", "ReminderSchedule"]
 
 MAX_IN_MEMORY = 8192
 """How many reminders of a partition are kept in memory. A scan finds the later ones when their time comes."""

@@ -1,7 +1,5 @@
 """Describes an actor type, and builds the service and the map that implement it."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Coroutine
 from datetime import timedelta
@@ -27,8 +25,6 @@ from coterie.services.spec import MethodSpec, ServiceSpec, describe_method
 
 from .node_requests import EDITED
 from .records import ActorKeys, Moved
-
-__all__ = ["ActorClass", "ActorMethod", "ActorOptions", "ActorSpec"]
 
 KEY = "actor_key"
 """The name of the first parameter of every method of an actor's service, which carries the actor's key."""

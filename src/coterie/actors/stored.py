@@ -1,7 +1,5 @@
 """A node's view of the partitions that it owns, and of the stored state of their actors."""
 
-from __future__ import annotations
-
 from coterie._core.cluster.claims import Lost
 from coterie._core.cluster.membership.block import MembershipBlock
 from coterie._core.kernel.runtime import Runtime
@@ -12,8 +10,6 @@ from coterie.events.partitions.groups import Ownership
 from .records import UNFINISHED, Interrupted, Moved
 from .resources import Resources
 from .schedule import ReminderSchedule
-
-__all__ = ["OwnedPartition", "StoredActor"]
 
 
 class OwnedPartition:

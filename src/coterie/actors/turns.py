@@ -1,7 +1,5 @@
 """A turn is one run of an actor's method."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 
@@ -21,9 +19,6 @@ from .intents import TurnIntent
 from .records import ActorMessage, Interrupted, Reminder
 from .spec import ActorMethod
 from .stored import StoredActor
-
-__all__ = ["Turn", "effects_of"]
-
 
 _RESERVED_KEYS = 8
 """Keys reserved in a turn's commit for the state, the reply, the reply's copy, and the checks."""

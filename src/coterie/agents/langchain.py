@@ -1,9 +1,7 @@
 """The adapter for LangChain's `create_agent`. A LangGraph graph of your own needs only `inline_threads`."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping
-from typing import Any, TypeAlias, get_args
+from typing import Any, get_args
 
 from langchain.agents.middleware import AgentMiddleware, ModelRequest, ModelResponse, ToolCallRequest
 from langchain.agents.structured_output import StructuredOutputError
@@ -26,10 +24,10 @@ from .steps import ToolOptions, is_transient, record, warn_of_unknown_tools, wri
 
 __all__ = ["CoterieMiddleware", "inline_threads"]
 
-_Request: TypeAlias = ModelRequest[Any]
-_Response: TypeAlias = ModelResponse[Any]
-_ModelHandler: TypeAlias = Callable[[_Request], Awaitable[_Response]]
-_ToolResult: TypeAlias = ToolMessage | Command[Any]
+type _Request = ModelRequest[Any]
+type _Response = ModelResponse[Any]
+type _ModelHandler = Callable[[_Request], Awaitable[_Response]]
+type _ToolResult = ToolMessage | Command[Any]
 
 _TRUNCATION_ERRORS = frozenset({"ContentFilterFinishReasonError", "LengthFinishReasonError"})
 """The class names of OpenAI's errors for a truncated response. That package may not be installed."""

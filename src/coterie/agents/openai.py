@@ -2,8 +2,6 @@
 
 # ruff: noqa: A002 - the framework passes `input` by name
 
-from __future__ import annotations
-
 import copy
 import itertools
 import json
@@ -11,7 +9,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mappin
 from contextlib import suppress
 from dataclasses import dataclass, field, is_dataclass
 from functools import cached_property, partial
-from typing import Any, TypeVar, cast, get_type_hints
+from typing import Any, cast, get_type_hints
 
 import openai
 from agents import (
@@ -49,8 +47,6 @@ from .steps import ToolOptions, is_transient, record, warn_of_unknown_tools, wri
 
 __all__ = ["durable"]
 
-C = TypeVar("C")
-T = TypeVar("T")
 
 _RESPONSE = TypeAdapter(ModelResponse)
 _MCP_TOOLS = TypeAdapter(list[McpTool])
@@ -59,7 +55,7 @@ _TRUNCATION_MARKS = ("response.incomplete", "finish_reason='length'")
 """Texts in a `ModelBehaviorError` that mean a truncated response, as opposed to a broken stream."""
 
 
-def durable(
+def durable[C](
     agent: Agent[C],
     *,
     output: Output[str] | None = None,
@@ -104,7 +100,7 @@ class _Adapter:
     This is needed because handoffs may form a cycle.
     """
 
-    def agent(self, agent: Agent[C]) -> Agent[C]:
+    def agent[C](self, agent: Agent[C]) -> Agent[C]:
         if isinstance(agent.model, _Model):
             return agent
         if id(agent) not in self.copies:
@@ -121,7 +117,7 @@ class _Adapter:
             ]
         return self.copies[id(agent)][1]
 
-    def _handoff(self, handoff: Handoff[C, Any]) -> Handoff[C, Any]:
+    def _handoff[C](self, handoff: Handoff[C, Any]) -> Handoff[C, Any]:
         async def invoke(context: RunContextWrapper[C], arguments: str) -> Agent[Any]:
             return self.agent(await handoff.on_invoke_handoff(context, arguments))
 
@@ -169,7 +165,7 @@ class _Tool:
             given = dict(json.loads(arguments or "{}"))
             if self._parameters:
                 given = dict(self._parameters(**given))
-        except (TypeError, ValueError):  # The tool will not run, so there is nothing to undo.
+        except TypeError, ValueError:  # The tool will not run, so there is nothing to undo.
             given = {}
             options = ToolOptions()
         stored = await record(
@@ -319,7 +315,7 @@ class _Server:
         )
 
 
-async def _recorded(request: Callable[[], Awaitable[T]], kind: TypeAdapter[T], **step_options: Any) -> T:
+async def _recorded[T](request: Callable[[], Awaitable[T]], kind: TypeAdapter[T], **step_options: Any) -> T:
     """Await `request`, as a step if in a workflow body. `step_options` are passed to `record`."""
 
     async def work() -> str:

@@ -1,11 +1,9 @@
 """The adapter for pydantic-ai, built on that library's public base classes for durable engines."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterable, AsyncIterator, Callable, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass
-from typing import Any, ClassVar, Generic, TypeVar, cast
+from typing import Any, ClassVar, cast
 
 from pydantic_ai import AgentRunResult, RunContext
 from pydantic_ai._utils import disable_threads  # The only private import; its Temporal adapter uses it too.
@@ -38,10 +36,6 @@ from coterie._core.replay.body import is_in_body
 from .steps import ToolOptions, is_transient, record, warn_of_unknown_tools, write_token
 
 __all__ = ["CoterieDurability"]
-
-Params = TypeVar("Params")
-Wire = TypeVar("Wire")
-Result = TypeVar("Result")
 
 
 class CoterieDurability(BaseDurabilityCapability[AgentDepsT]):
@@ -114,7 +108,9 @@ class _Backend(DurableOperationBackend[Mapping[str, object]]):
     default: ToolOptions
     wants_events: bool
 
-    def bind(self, operation: DurableOperation[Params, Wire, Result]) -> _Step[Params, Wire, Result]:
+    def bind[Params, Wire, Result](
+        self, operation: DurableOperation[Params, Wire, Result]
+    ) -> _Step[Params, Wire, Result]:
         return _Step(operation, self)
 
     def config_for_tool(self, operation: object, *, tool: object, tool_name: str) -> Mapping[str, object]:
@@ -125,7 +121,7 @@ class _Backend(DurableOperationBackend[Mapping[str, object]]):
 
 
 @dataclass
-class _Step(Generic[Params, Wire, Result]):
+class _Step[Params, Wire, Result]:
     """Runs one kind of agent operation, such as a model request, as a step."""
 
     operation: DurableOperation[Params, Wire, Result]

@@ -1,7 +1,5 @@
 """Turns a call to a model or a tool into a workflow step. All adapters use this module."""
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass
@@ -14,8 +12,6 @@ from coterie._core.effects import Key
 from coterie._core.replay.body import body_here
 from coterie._core.tasks.steps import running_step_key
 from coterie.errors import CoterieError, FinalError
-
-__all__ = ["ToolOptions", "is_transient", "record", "warn_of_unknown_tools", "write_token"]
 
 _TRANSIENT_STATUSES = frozenset({408, 409, 429})
 _SERVER_ERROR = 500

@@ -1,7 +1,5 @@
 """The Celery bootstep that starts and stops a worker's Coterie node, and receives tasks from it."""
 
-from __future__ import annotations
-
 import logging
 import os
 import shlex
@@ -26,8 +24,6 @@ from .node_process import NodeProcess
 from .options import check_worker, is_coterie_url
 from .requests import OpenRequests
 from .tracing import Reporter
-
-__all__ = ["Callback", "CoterieNode"]
 
 _log = logging.getLogger("coterie.celery")
 

@@ -1,7 +1,5 @@
 """Passes each run's message to Celery for execution, and ends or retries the run by the outcome."""
 
-from __future__ import annotations
-
 import itertools
 from functools import partial
 from typing import Any, Protocol
@@ -26,8 +24,6 @@ from .execution import may_run_twice, report_lost, report_revoked
 from .link import Began, Deliver, Finished, TaskOutcome, Ticket
 from .messages import CeleryMessage
 from .receipts import receipts_prefix
-
-__all__ = ["Consumer", "Executor"]
 
 
 class Executor(Protocol):

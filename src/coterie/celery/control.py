@@ -4,8 +4,6 @@ A command is a request to each worker's node, so it travels through the engine. 
 so that it applies to workers that start later.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from contextlib import suppress
@@ -33,16 +31,6 @@ from coterie._core.sql.relay import Relay
 from coterie.errors import CoterieError
 
 from .messages import CeleryMessage, digest
-
-__all__ = [
-    "BUILT_IN_TASK",
-    "COMMAND",
-    "AddressedCommand",
-    "Revocations",
-    "broadcast",
-    "count_queued",
-    "purge",
-]
 
 BUILT_IN_TASK = "celery.backend_cleanup"
 """A task that every Celery app has. A node that offers this task belongs to a Celery worker."""

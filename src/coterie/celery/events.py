@@ -6,8 +6,6 @@
 Without a reader, nothing is written. As with any broker, events may be lost.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable
@@ -22,9 +20,6 @@ from coterie._core.ports.store import ChangeBatch, Commit
 from coterie._core.storage.reading import follow
 from coterie._core.storage.retention import Retention
 from coterie.errors import CoterieError
-
-__all__ = ["EventBus", "Subscription"]
-
 
 _RETENTION_S = 30.0
 _ANNOUNCE_S = 10.0

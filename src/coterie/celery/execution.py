@@ -3,8 +3,6 @@
 A node uses them to report tasks that no worker has, and to run tasks in test clusters and in the simulator.
 """
 
-from __future__ import annotations
-
 import inspect
 import logging
 import os
@@ -37,21 +35,6 @@ from coterie._core.telemetry.logs import EXTERNAL_RUN, redact
 
 from .link import MAX_REPORT_BYTES, Deliver, TaskOutcome, Ticket
 from .messages import ORIGIN, CeleryMessage, Origin
-
-__all__ = [
-    "REVOKED",
-    "SUCCESS",
-    "TICKET",
-    "as_origin",
-    "execute",
-    "may_run_twice",
-    "outcome_of",
-    "raw_message",
-    "report_lost",
-    "report_revoked",
-    "transaction_of",
-    "with_retry",
-]
 
 _log = logging.getLogger("coterie.celery")
 
@@ -136,7 +119,7 @@ class _ResultCodec(NamedTuple):
 
 
 @contextmanager
-def as_origin(task: Any, ticket: Ticket, headers: Mapping[str, Any]) -> Generator[Origin, None, None]:
+def as_origin(task: Any, ticket: Ticket, headers: Mapping[str, Any]) -> Generator[Origin]:
     """Within this block, `task` is the sender of published messages, and log records name its run.
 
     The caller must have entered `committing_once`.
@@ -210,7 +193,7 @@ def _trace(celery: Any, request: Any) -> TaskOutcome:
 
 
 @contextmanager
-def _logging_errors(delivery: Deliver) -> Generator[None, None, None]:
+def _logging_errors(delivery: Deliver) -> Generator[None]:
     try:
         yield
     except Exception:  # noqa: BLE001 - the run has to end, even if the result backend is down

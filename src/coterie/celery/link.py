@@ -5,14 +5,12 @@ has gone. *Reports* are datagrams to the node, so that all processes and threads
 socket without a lock.
 """
 
-from __future__ import annotations
-
 import os
 import select
 import socket
 import threading
 from contextlib import suppress
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 import msgspec
 from celery import states
@@ -20,30 +18,6 @@ from celery import states
 from coterie._core.processes.jobs import NUMBER, framed
 
 from .messages import CeleryMessage
-
-__all__ = [
-    "MAX_REPORT_BYTES",
-    "Began",
-    "Command",
-    "Deliver",
-    "Demand",
-    "Descriptors",
-    "Event",
-    "Finished",
-    "Heartbeat",
-    "Reply",
-    "Report",
-    "Revoke",
-    "Started",
-    "Stop",
-    "Stream",
-    "TaskOutcome",
-    "Ticket",
-    "ToNode",
-    "ToWorker",
-    "Withdraw",
-    "open_link",
-]
 
 MAX_REPORT_BYTES = 200_000
 
@@ -153,9 +127,9 @@ class Event(_Message, frozen=True):
     content: str
 
 
-ToWorker: TypeAlias = Started | Deliver | Revoke | Withdraw | Command | Stop
-ToNode: TypeAlias = Reply | Demand | Heartbeat | Stop
-Report: TypeAlias = Began | Finished | Event
+ToWorker = Started | Deliver | Revoke | Withdraw | Command | Stop
+ToNode = Reply | Demand | Heartbeat | Stop
+Report = Began | Finished | Event
 
 _decode = msgspec.msgpack.Decoder(ToWorker).decode
 

@@ -4,8 +4,6 @@ Some messages are sent again after a crash: a task's retry, and the callbacks th
 get the same run ids as before, so each starts only one run.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Mapping
@@ -24,17 +22,6 @@ from coterie._core.runs.columns import OPAQUE
 from coterie._core.sql.once import Once
 from coterie._core.storage.names import quoted
 from coterie._core.system.entropy import SystemEntropy
-
-__all__ = [
-    "ORIGIN",
-    "CeleryMessage",
-    "Origin",
-    "default_keep_s",
-    "digest",
-    "message_of",
-    "queue_name",
-    "run_name",
-]
 
 _NOT_IN_NAMES = re.compile(r"[^A-Za-z0-9_-]")
 _RANDOM_SUFFIX = re.compile(r"-[0-9a-f]{12}$")

@@ -1,7 +1,5 @@
 """The node of a Celery worker. It also runs the app's own tasks, workflows and schedules."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math
@@ -64,8 +62,6 @@ from .link import (
 from .messages import default_keep_s
 from .node_config import WorkerOptions, node_settings, queues_left_out
 from .receipts import read_receipt, store_as_owner
-
-__all__ = ["serve"]
 
 _log = logging.getLogger("coterie.celery")
 

@@ -1,7 +1,5 @@
 """Derives the settings of a worker's node from the options of `celery worker`. Explicit settings win."""
 
-from __future__ import annotations
-
 import dataclasses
 import os
 from typing import NamedTuple
@@ -11,8 +9,6 @@ import msgspec
 from coterie import App, NodeConfig, Queue
 from coterie._core.node.settings import resolve
 from coterie._core.runs.queues import DEFAULT
-
-__all__ = ["WorkerOptions", "node_settings", "queues_left_out"]
 
 
 class WorkerOptions(msgspec.Struct, frozen=True):

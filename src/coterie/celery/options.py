@@ -1,7 +1,5 @@
 """Refuses the options of Celery that cannot work with Coterie as the broker."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 
@@ -9,8 +7,6 @@ import billiard
 from kombu.common import Broadcast
 
 from coterie.errors import InvalidConfiguration
-
-__all__ = ["check_options", "check_worker", "engine_in", "is_coterie_url"]
 
 
 def is_coterie_url(url: object) -> bool:

@@ -5,8 +5,6 @@ a broker stores an acknowledgement. A task without a receipt is delivered again.
 the worker stores what the node may have missed. Receipts are deleted with the run's journal.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import msgspec
@@ -20,8 +18,6 @@ from coterie._core.runs.writer import RunWriter
 from coterie._core.storage.reading import read_all
 
 from .link import Began, Finished, Ticket
-
-__all__ = ["read_receipt", "receipts_prefix", "store_as_owner", "store_without_node"]
 
 _decode = msgspec.msgpack.Decoder(Began | Finished).decode
 

@@ -4,8 +4,6 @@ An acknowledgement is not enough, because Celery usually sends it when a task be
 the ways in which a task can end, so the callbacks of each `Request` are wrapped.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Generator
 from contextlib import contextmanager, suppress
@@ -22,8 +20,6 @@ from msgspec.structs import replace
 from .execution import REVOKED, SUCCESS, TICKET, outcome_of, raw_message, transaction_of
 from .link import Began, Deliver, Finished, TaskOutcome, Ticket
 from .tracing import Reporter, ticket_in
-
-__all__ = ["OpenRequests"]
 
 
 class _OpenRequest:
@@ -77,7 +73,7 @@ class _OpenRequest:
             original(soft, timeout)
 
     @contextmanager
-    def _failing(self, outcome: TaskOutcome) -> Generator[None, None, None]:
+    def _failing(self, outcome: TaskOutcome) -> Generator[None]:
         try:
             yield
         finally:

@@ -1,7 +1,5 @@
 """The Coterie task whose runs carry the messages of one Celery task."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec
@@ -21,8 +19,6 @@ from coterie._core.tasks.task import TaskDefinition
 
 from .consumer import Consumer
 from .messages import CeleryMessage, run_name
-
-__all__ = ["CeleryTask"]
 
 _REQUEUE_RETRY = Retry(attempts=100)
 """The retry policy for messages that Celery requeues. Celery itself limits a task's own retries."""

@@ -4,8 +4,6 @@ The main process hears of both as well, but not reliably: it may be killed in be
 stopping does not pass on all its results.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import sys
@@ -27,8 +25,6 @@ from .execution import SUCCESS, TICKET, as_origin, outcome_of, with_retry
 from .link import MAX_REPORT_BYTES, Began, Event, Finished, TaskOutcome, Ticket
 from .messages import Origin
 from .receipts import store_without_node
-
-__all__ = ["Reporter", "ticket_in"]
 
 _log = logging.getLogger("coterie.celery")
 

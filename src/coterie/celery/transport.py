@@ -1,7 +1,5 @@
 """The kombu transport for `coterie://`. It carries tasks, remote control and events, and nothing else."""
 
-from __future__ import annotations
-
 import threading
 from collections import deque
 from collections.abc import Callable, Coroutine, Generator
@@ -27,8 +25,6 @@ from .events import EventBus, Subscription
 from .messages import CeleryMessage, message_of, queue_name
 from .tracing import Reporter
 
-__all__ = ["Transport"]
-
 _CONTROL_SUFFIX = ".pidbox"
 """The suffix of the names of Celery's remote control exchanges and queues."""
 _MIN_TIMEOUT_S = 1.0
@@ -36,7 +32,7 @@ _UNCONFIRMED = "coterie_unconfirmed"
 
 
 @contextmanager
-def _with_kombus_errors() -> Generator[None, None, None]:
+def _with_kombus_errors() -> Generator[None]:
     """Raise the error that applications expect from an unreachable broker."""
     try:
         yield

@@ -6,8 +6,6 @@ permissions and entries in the admin's menu.
 Django imports this module in every process, so the pages are imported only when one is served.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from django.contrib import admin, messages
@@ -20,8 +18,6 @@ from coterie.errors import CoterieError, NotFound
 
 from .models import Run, Schedule
 from .project import framework
-
-__all__ = ["RunAdmin", "ScheduleAdmin"]
 
 
 class _EngineAdmin(admin.ModelAdmin):  # type: ignore[type-arg]

@@ -4,13 +4,11 @@ An action on many runs is confirmed first. Each request then changes one chunk, 
 next, so no request outlasts a web server's timeout. `bulk.js` submits those forms.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Awaitable, Callable, Mapping
 from datetime import UTC, datetime
 from types import SimpleNamespace
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 from urllib.parse import urlencode
 
 import msgspec
@@ -33,10 +31,6 @@ from coterie.errors import CoterieError, InvalidArgument
 from .admin_pages import Page, ask, conditions_of, filter_of, may
 from .models import Run
 from .project import app
-
-__all__ = ["act"]
-
-T = TypeVar("T")
 
 _CHUNK = 200
 _MAX_NOTES = 5
@@ -181,7 +175,7 @@ def _change_chunk(request: HttpRequest, action: str, selection: dict[str, Any], 
     return "finished"
 
 
-def _audited(
+def _audited[T](
     request: HttpRequest, action: Callable[..., Awaitable[T]], arguments: Mapping[str, object], trail: Trail
 ) -> T:
     """Run an action. Log it to `coterie.audit` and to the admin's history, even if it fails."""

@@ -1,7 +1,5 @@
 """The Django application configuration for `coterie.django`."""
 
-from __future__ import annotations
-
 import os
 import sys
 from importlib import import_module
@@ -16,8 +14,6 @@ from coterie._core.system.signals import obey_sigterm
 from coterie.errors import InvalidConfiguration
 
 from .project import SIMULATED, app, app_name, framework
-
-__all__ = ["CoterieConfig"]
 
 
 class CoterieConfig(AppConfig):

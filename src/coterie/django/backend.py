@@ -5,8 +5,6 @@
 A single Coterie task runs all Django tasks, and `enqueue` starts that task through the outbox.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import inspect
 import json
@@ -14,7 +12,7 @@ import traceback
 from bisect import bisect_right
 from collections.abc import Callable
 from datetime import UTC, datetime
-from typing import Any, NamedTuple, ParamSpec, TypeVar
+from typing import Any, NamedTuple
 
 import msgspec
 from django.conf import settings
@@ -43,8 +41,6 @@ from .project import app, db
 
 __all__ = ["Backend", "TaskFailed", "declare_queues"]
 
-P = ParamSpec("P")
-R = TypeVar("R")
 
 _PRIORITIES = (1, 2, 3, 5, 10, 20, 50, 75, 100)
 """The lowest Django priority that maps to each Coterie priority from 1 to 9. Negative ones are mirrored."""
@@ -136,7 +132,7 @@ class Backend(BaseTaskBackend):
         super().validate_task(task)
         _registered[task.module_path] = task
 
-    def enqueue(self, task: Task[P, R], args: object, kwargs: object) -> TaskResult[P, R]:
+    def enqueue[**P, R](self, task: Task[P, R], args: object, kwargs: object) -> TaskResult[P, R]:
         self.validate_task(task)
         if (queue := app.declared(Queue).get(task.queue_name)) is None:
             raise InvalidTask(f"Unknown queue {task.queue_name!r}. Add it to QUEUES in TASKS.")

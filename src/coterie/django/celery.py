@@ -1,13 +1,11 @@
 """Celery in a Django project: the settings declare the worker, and `.delay()` joins the open transaction."""
 
-from __future__ import annotations
-
 import threading
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
 from functools import cache, partial
-from typing import Any, TypeVar
+from typing import Any
 
 from celery import signals
 from celery._state import _get_active_apps
@@ -26,10 +24,6 @@ from coterie.errors import InvalidArgument, InvalidConfiguration, Unavailable
 
 from .connections import close_with_thread, discard, in_test_case, in_transaction, is_testing
 from .project import app, db
-
-__all__ = ["declare_worker", "find_celery_app"]
-
-R = TypeVar("R")
 
 
 class _Uncommitted(threading.local):
@@ -98,7 +92,7 @@ class _DjangoWorker(WorkerBroker):
         else:
             db.start(self.starter(message), message)
 
-    def call_on_sender_thread(self, work: Callable[[], R]) -> R:
+    def call_on_sender_thread[R](self, work: Callable[[], R]) -> R:
         close_old_connections()  # As Django does around a request.
         try:
             return work()

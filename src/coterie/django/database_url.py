@@ -1,14 +1,10 @@
 """Converts Django's settings for a PostgreSQL database into an engine URL."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 from urllib.parse import quote, urlencode
 
 from coterie._core.system.libpq import pair_hosts
-
-__all__ = ["database_url"]
 
 _NOT_FOR_LIBPQ = {
     "autocommit",

@@ -1,7 +1,5 @@
 """Django's answers to what the core asks of a web framework."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Callable
@@ -18,8 +16,6 @@ from coterie._core.runs.ready_queues import EXTERNAL
 from coterie.errors import NotRunning
 
 from .connections import in_any_transaction, is_testing, keep_async_connections, managed
-
-__all__ = ["TARGET", "Django", "django_of"]
 
 TARGET = f"{__package__}.setup"
 """The module that nodes and worker processes import to load the project."""

@@ -3,15 +3,11 @@
 The tables are declared as models so that Django's tests empty them.
 """
 
-from __future__ import annotations
-
 from typing import ClassVar, Self
 
 from django.db import models
 from django.db.models.signals import post_save
 from django.dispatch import receiver
-
-__all__ = ["Engine", "Outbox", "Run", "Schedule", "Step"]
 
 
 class _NotDumped(models.Manager[models.Model]):

@@ -1,7 +1,5 @@
 """Creates the Coterie app for the Django project in this process."""
 
-from __future__ import annotations
-
 import os
 
 from django.conf import ENVIRONMENT_VARIABLE, settings

@@ -1,10 +1,8 @@
 """The handle through which Coterie uses one of the project's databases."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from datetime import timedelta
-from typing import Any, ParamSpec, Protocol, TypeVar, overload
+from typing import Any, Protocol, overload
 
 from asgiref.sync import sync_to_async
 
@@ -17,15 +15,9 @@ from coterie._core.sql.tables import AnyHandle, AnyWorkflow, BaseTables
 from .connector import DjangoConnector
 from .framework import django_of
 
-__all__ = ["DjangoTables"]
-
-A = TypeVar("A")
-P = ParamSpec("P")
-R = TypeVar("R")
-
 
 class _Declaring(Protocol):
-    def __call__(self, function: Callable[P, R], /) -> SqlStep[P, R]: ...
+    def __call__[**P, R](self, function: Callable[P, R], /) -> SqlStep[P, R]: ...
 
 
 class DjangoTables(BaseTables):
@@ -36,7 +28,7 @@ class DjangoTables(BaseTables):
         super().__init__(app, using, DjangoConnector(using))
 
     @overload
-    def transaction(self, function: Callable[P, R], /) -> SqlStep[P, R]: ...
+    def transaction[**P, R](self, function: Callable[P, R], /) -> SqlStep[P, R]: ...
     @overload
     def transaction(
         self, *, isolation: Isolation | None = None, idle_s: float | timedelta = 30.0
@@ -51,7 +43,7 @@ class DjangoTables(BaseTables):
         """
         return self._transaction(function, isolation, idle_s)
 
-    def start(self, run: AnyWorkflow[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
+    def start[**P, R](self, run: AnyWorkflow[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
         """Start a task or a workflow if and only if the open transaction commits.
 
         If no transaction is open, the start is committed immediately. This method inserts one row, and
@@ -62,7 +54,9 @@ class DjangoTables(BaseTables):
         """
         return self._start(None, run, args, kwargs)
 
-    def start_many(self, run: AnyWorkflow[..., R], many: Iterable[tuple[object, ...]], /) -> list[Handle[R]]:
+    def start_many[R](
+        self, run: AnyWorkflow[..., R], many: Iterable[tuple[object, ...]], /
+    ) -> list[Handle[R]]:
         """Like `start`, but start a run for each tuple of arguments, with one statement for 100 runs.
 
         Each run gets a generated id. If any arguments are refused, no run is started.
@@ -77,14 +71,14 @@ class DjangoTables(BaseTables):
         """
         self._add(None, message)
 
-    def signal(self, run: AnyHandle, signal: Signal[A], value: A, *, id: str = "") -> None:  # noqa: A002
+    def signal[A](self, run: AnyHandle, signal: Signal[A], value: A, *, id: str = "") -> None:  # noqa: A002
         """Send a signal to a run once, if and only if the open transaction commits.
 
         If no transaction is open, the signal is committed immediately.
         """
         self._signal(None, run, signal, value, id)
 
-    async def astart(self, run: AnyWorkflow[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
+    async def astart[**P, R](self, run: AnyWorkflow[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
         """The async version of `start`, for async views."""
         return await sync_to_async(self._start)(None, run, args, kwargs)
 
@@ -92,6 +86,6 @@ class DjangoTables(BaseTables):
         """The async version of `add`, for async views."""
         await sync_to_async(self._add)(None, message)
 
-    async def asignal(self, run: AnyHandle, signal: Signal[A], value: A, *, id: str = "") -> None:  # noqa: A002
+    async def asignal[A](self, run: AnyHandle, signal: Signal[A], value: A, *, id: str = "") -> None:  # noqa: A002
         """The async version of `signal`, for async views."""
         await sync_to_async(self._signal)(None, run, signal, value, id)

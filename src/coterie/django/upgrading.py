@@ -1,12 +1,9 @@
 """Makes Django's `migrate` include Coterie's own migrations. Only that command imports this module."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Coroutine
 from concurrent.futures import ThreadPoolExecutor
-from typing import TypeVar
 
 from django.core.management import CommandError
 from django.db import connections
@@ -21,10 +18,6 @@ from coterie._ops.migrations import has_older_data, lacks_schema, migrate, pendi
 from coterie.errors import CoterieError, InvalidConfiguration, NotRunning
 
 from .project import app, db, framework
-
-__all__ = ["migrate_engine", "pending_in_engine"]
-
-T = TypeVar("T")
 
 
 def migrate_engine(using: str, verbosity: int) -> None:
@@ -60,7 +53,7 @@ def _includes_engine(using: str) -> bool:
     return True
 
 
-def _run(work: Coroutine[object, None, T]) -> T:
+def _run[T](work: Coroutine[object, None, T]) -> T:
     try:
         # The calling thread may have an event loop.
         with app.state(CommandLine).rewriting_hints(), ThreadPoolExecutor(1) as thread:

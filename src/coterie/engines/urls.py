@@ -1,7 +1,5 @@
 """Parses the parts that most engine URLs share: a list of servers, a login and certificates."""
 
-from __future__ import annotations
-
 import re
 import ssl
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The extension that runs topics on a node: publishers, outbox relays, consumer groups and views."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
@@ -44,8 +42,6 @@ from .testing import unrelayed
 from .topic import BaseTopic, Subscription, Topics
 from .views import Views, check_version, coordinator_unit
 from .views.coordinator import ViewCoordinator
-
-__all__ = ["TopicBlock"]
 
 _DELIVERIES = WorkKind(
     name="group",

@@ -1,12 +1,10 @@
 """The constructors with which an application declares topics, views and joins."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping
 from datetime import datetime, timedelta
 from functools import partial
 from types import UnionType
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from coterie import App, StrongMap, Transaction
 from coterie._core.concurrency.synchronous.blocking import Synchronous
@@ -32,14 +30,8 @@ from .views import (
 )
 from .views.operators import Operator
 
-__all__ = ["Join", "Topic", "View"]
 
-E = TypeVar("E")
-F = TypeVar("F")
-V = TypeVar("V")
-
-
-class Topic(BaseTopic[E], Synchronous):
+class Topic[E](BaseTopic[E], Synchronous):
     """A topic of events of type `tp`, which are retained for `retention_s` seconds.
 
     Args:
@@ -145,7 +137,7 @@ class View(BaseView):
         InvalidArgument: `initial` is not of the map's type.
     """
 
-    def __init__(
+    def __init__[E, V](
         self,
         app: App,
         topic: Topic[E],
@@ -207,7 +199,7 @@ class Join(View):
             Otherwise the nodes then refuse to start.
     """
 
-    def __init__(
+    def __init__[E, F](
         self,
         app: App,
         name: str,

@@ -1,10 +1,8 @@
 """`TopicDefinition`: a topic's name, partitions and event type, and the decoding of its records."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Mapping
-from typing import Generic, TypeVar, cast
+from typing import cast
 from urllib.parse import urlsplit
 
 from coterie._core.codec.payloads import PLAIN_PAYLOADS, PayloadHook, UndecodablePayload
@@ -18,15 +16,11 @@ from coterie.errors import CoterieError, InvalidArgument, InvalidConfiguration, 
 from .events import WITHOUT_REGISTRY
 from .formats.base import Format, Json, MessagePack, TypedFormat, when_ready
 
-__all__ = ["TopicDefinition", "check_plain_functions"]
-
-E = TypeVar("E")
-
 _MAX_PARTITIONS = 1024
 _DEAD = "-dead"
 
 
-class TopicDefinition(Generic[E]):
+class TopicDefinition[E]:
     """The declared settings of a topic.
 
     With `holds_dead_letters`, this defines the dead-letter topic of the topic `name`.
@@ -139,7 +133,7 @@ class TopicDefinition(Generic[E]):
         typed = cast("TypedFormat", self.format)
         try:
             name = typed.type_of(record.value, dict(record.headers))
-        except (InvalidArgument, InvalidConfiguration):  # Decoding fails too, and makes it a dead letter.
+        except InvalidArgument, InvalidConfiguration:  # Decoding fails too, and makes it a dead letter.
             return ""
         return "" if name in typed._types.codecs else name
 

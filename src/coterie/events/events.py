@@ -1,10 +1,8 @@
 """The `Event` class, and the headers with which events are stored in the Log."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from datetime import UTC, datetime
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -12,24 +10,6 @@ from coterie._core.codec.records import record_decoder
 from coterie._core.ports.log import Record, Stored
 from coterie.engines.api.external import ESCAPE, TOMBSTONE, as_bytes
 from coterie.errors import InvalidArgument
-
-__all__ = [
-    "JOURNAL",
-    "NUMBER",
-    "ONLY",
-    "TIME",
-    "Event",
-    "encode",
-    "event_of",
-    "given_id",
-    "journal_of",
-    "number_of",
-    "offset_of",
-    "read_outgoing",
-    "time_of",
-]
-
-E = TypeVar("E")
 
 ID = "id"
 APPLICATION_ID = ESCAPE + ID
@@ -64,7 +44,7 @@ _LAST_TIME = datetime(9999, 1, 1, tzinfo=UTC).timestamp()
 encode: Callable[[object], bytes] = msgspec.msgpack.Encoder().encode
 
 
-class Event(msgspec.Struct, Generic[E], frozen=True, kw_only=True, dict=True):
+class Event[E](msgspec.Struct, frozen=True, kw_only=True, dict=True):
     """An event's value together with its metadata.
 
     A handler gets an equal event in every attempt, so it may pass the event to a task or a transaction.
@@ -187,7 +167,7 @@ def default_id(topic: str, partition: int, offset: int, event: Stored) -> str:
     return f"{topic}/{partition}/{offset}/{round(time_of(event) * 1e6) // 1_000_000}"
 
 
-def event_of(value: E, topic: str, partition: int, stored: Stored, attempt: int = 1) -> Event[E]:
+def event_of[E](value: E, topic: str, partition: int, stored: Stored, attempt: int = 1) -> Event[E]:
     """Build the `Event` that a handler receives for a stored record."""
     record = stored.record
     id_ = header(record, ID)

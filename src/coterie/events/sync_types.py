@@ -3,8 +3,6 @@
 At run time, their names serve only in annotations.
 """
 
-from __future__ import annotations
-
 from coterie._core.concurrency.synchronous.blocking import blocking_type
 
 __all__: list[str] = []

@@ -2,19 +2,17 @@
 
 from collections.abc import Iterable, Iterator, Sequence
 from datetime import timedelta
-from typing import Generic, Self, TypeVar, Unpack
+from typing import Self, Unpack
 
 from coterie.events.events import Event
 from coterie.events.storage.positions import Start
 from coterie.events.topic import GivenHeaders, SubscribeDecorator, SubscriptionOptions
 
-_E = TypeVar("_E")
-
 class _Form:
     @property
     def sync(self) -> Self: ...
 
-class BlockingTopic(_Form, Generic[_E]):
+class BlockingTopic[E](_Form):
     @property
     def name(self) -> str: ...
     @property
@@ -22,7 +20,7 @@ class BlockingTopic(_Form, Generic[_E]):
         """The topic of events that failed every attempt. Their `headers` say which group failed, and why."""
     def publish(
         self,
-        event: _E,
+        event: E,
         *,
         id: str = "",
         after_s: float | timedelta = 0.0,
@@ -30,9 +28,9 @@ class BlockingTopic(_Form, Generic[_E]):
         headers: GivenHeaders = ...,
     ) -> None:
         """Publish `event`, and return once it is stored."""
-    def publish_many(self, events: Iterable[_E]) -> None:
+    def publish_many(self, events: Iterable[E]) -> None:
         """Publish `events` as fast as the engine accepts them."""
-    def read(self, *, start: Start = "latest") -> Iterator[Event[_E]]:
+    def read(self, *, start: Start = "latest") -> Iterator[Event[E]]:
         """Yield events as they are published, without a consumer group: every reader receives all events."""
     def subscribe_many_events(
         self,
@@ -40,12 +38,12 @@ class BlockingTopic(_Form, Generic[_E]):
         group: str,
         most: int = 100,
         within_s: float | timedelta = 0.05,
-        **options: Unpack[SubscriptionOptions[_E]],
-    ) -> SubscribeDecorator[Sequence[Event[_E]]]:
+        **options: Unpack[SubscriptionOptions[E]],
+    ) -> SubscribeDecorator[Sequence[Event[E]]]:
         """Like `subscribe_many`, for a handler that gets each whole `Event`, with its key and headers."""
 
-class BlockingSubscription(_Form, Generic[_E]):
-    def __call__(self, event: _E | Sequence[_E]) -> None:
+class BlockingSubscription[E](_Form):
+    def __call__(self, event: E | Sequence[E]) -> None:
         """Call the handler directly, in a transaction if it takes one. This is meant for tests."""
     def lag(self) -> int:
         """Return the approximate number of events that the group has not handled yet."""

@@ -1,9 +1,6 @@
 """Implements `Cluster.feed` and `Cluster.published`."""
 
-from __future__ import annotations
-
 from operator import attrgetter
-from typing import TypeVar
 
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.ports.log import Record, Stored
@@ -15,12 +12,10 @@ from .storage.dead_letters import records_within
 from .storage.keys import TopicKeys
 from .topic import BaseTopic, GivenHeaders, merged_headers
 
-__all__ = ["feed", "published", "unrelayed"]
 
-E = TypeVar("E")
-
-
-async def feed(topic: BaseTopic[E], event: E | bytes, key: str | bytes | None, headers: GivenHeaders) -> None:
+async def feed[E](
+    topic: BaseTopic[E], event: E | bytes, key: str | bytes | None, headers: GivenHeaders
+) -> None:
     """Add an event to the stand-in for an external topic."""
     if not topic.at:
         raise InvalidArgument(
@@ -47,7 +42,7 @@ async def unrelayed(runtime: Runtime) -> list[str]:
     return ["events on their way to the log"] if waiting.entries else []
 
 
-async def published(topic: BaseTopic[E]) -> list[E]:
+async def published[E](topic: BaseTopic[E]) -> list[E]:
     """Return the events of a topic, except those that were fed or replayed."""
     _check_no_broker(topic)
     publisher = topic._binding()
@@ -61,7 +56,7 @@ async def published(topic: BaseTopic[E]) -> list[E]:
     return [await topic._decoded(each) for each in records]
 
 
-def _check_no_broker(topic: BaseTopic[E]) -> None:
+def _check_no_broker[E](topic: BaseTopic[E]) -> None:
     if topic.at and topic._binding().uses_brokers:
         raise InvalidArgument(
             f"with brokers=True, this method cannot be used for the external topic {topic!r}",

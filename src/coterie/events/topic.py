@@ -1,7 +1,5 @@
 """The operations of a topic, and the subscriptions through which consumer groups handle its events."""
 
-from __future__ import annotations
-
 import copy
 import functools
 import math
@@ -14,14 +12,11 @@ from itertools import tee
 from typing import (
     TYPE_CHECKING,
     Any,
-    Generic,
     Literal,
     NamedTuple,
     Protocol,
     Self,
-    TypeAlias,
     TypedDict,
-    TypeVar,
     Unpack,
     cast,
     overload,
@@ -62,24 +57,9 @@ from .publishing.publisher import Publisher
 from .storage.positions import Start, checked_start
 from .tracing import producing, with_context
 
-__all__ = [
-    "BaseTopic",
-    "EventWrite",
-    "GivenHeaders",
-    "SubscribeDecorator",
-    "Subscription",
-    "SubscriptionOptions",
-    "TopicDestination",
-    "Topics",
-    "merged_headers",
-]
-
-E = TypeVar("E")
-E_co = TypeVar("E_co", covariant=True)
-
-GivenHeaders: TypeAlias = Mapping[str, str | bytes] | Sequence[tuple[str, str | bytes]]
+type GivenHeaders = Mapping[str, str | bytes] | Sequence[tuple[str, str | bytes]]
 """Headers as a publisher passes them: a mapping, or a sequence of pairs in which names may repeat."""
-HandlerArgument: TypeAlias = Literal["value", "event", "batch", "event batch", "range"]
+HandlerArgument = Literal["value", "event", "batch", "event batch", "range"]
 """The argument that a handler receives: a value, an `Event`, a list of either, or an `EventRange`."""
 
 _MAX_EVENTS = 1000
@@ -96,7 +76,7 @@ class EventWrite(NamedTuple):
     """Returns the write that publishes the event, and a callback to run after the commit."""
 
 
-class BaseTopic(TopicDefinition[E]):
+class BaseTopic[E](TopicDefinition[E]):
     """The implementation of `Topic`, without the constructor.
 
     The constructor is separate because it imports `TopicBlock`, which imports this module.
@@ -508,7 +488,7 @@ def merged_headers(
     return (*(each for each in own.items() if each[0] not in names), *pairs)
 
 
-class SubscriptionOptions(TypedDict, Generic[E], total=False):
+class SubscriptionOptions[E](TypedDict, total=False):
     """The options that `subscribe` and its variants have in common."""
 
     start: Start
@@ -531,19 +511,19 @@ class SubscriptionOptions(TypedDict, Generic[E], total=False):
     """How long a running handler may continue when its partition moves to another node. 1 by default."""
 
 
-class SubscribeDecorator(Protocol[E_co]):
+class SubscribeDecorator[E](Protocol):
     """The decorator that `subscribe` returns.
 
     If the handler takes a transaction, its writes and publishes are committed together.
     """
 
     @overload
-    def __call__(self, handler: Callable[[E_co], Awaitable[None] | None], /) -> Subscription[Any]: ...
+    def __call__(self, handler: Callable[[E], Awaitable[None] | None], /) -> Subscription[Any]: ...
     @overload
-    def __call__(self, handler: Callable[[E_co, Transaction], Awaitable[None]], /) -> Subscription[Any]: ...
+    def __call__(self, handler: Callable[[E, Transaction], Awaitable[None]], /) -> Subscription[Any]: ...
 
 
-class Subscription(Synchronous, Generic[E]):
+class Subscription[E](Synchronous):
     """A consumer group's subscription to a topic: the handler and its options."""
 
     def __init__(
@@ -693,7 +673,7 @@ def _takes_transaction(handler: Callable[..., object]) -> bool:
     return takes
 
 
-def _dead_letter_topic(topic: BaseTopic[E], given: BaseTopic[E] | bool) -> BaseTopic[E] | None:
+def _dead_letter_topic[E](topic: BaseTopic[E], given: BaseTopic[E] | bool) -> BaseTopic[E] | None:
     if isinstance(given, bool):
         if given and not topic._holds_dead_letters:
             return topic.dead_letters

@@ -4,16 +4,12 @@ An event carries the trace context of its publisher in its headers, and its hand
 handler of several events at once starts a new trace, with a link to each publisher.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from coterie._core.ports.log import Record, Stored
 from coterie._core.telemetry.tracing import Attributes, Span, carrier_in, child_span, is_tracing, resumed_span
 
 from .events import header, with_header
-
-__all__ = ["processing", "producing", "with_context"]
 
 
 def _attributes(operation: str, topic: str) -> Attributes:

@@ -1,7 +1,5 @@
 """Runs handlers that were written for AWS Lambda as tasks."""
 
-from __future__ import annotations
-
 import json
 import os
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Calls external gRPC services under a policy, and propagates the caller's deadline and trace context."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from typing import Any

@@ -7,8 +7,6 @@ Spark's driver and executors import the program, and connect to its engine. Sour
 API.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from abc import abstractmethod
@@ -17,7 +15,7 @@ from contextlib import contextmanager
 from datetime import UTC, datetime
 from decimal import MAX_PREC, Context, Decimal
 from itertools import pairwise
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 from msgspec import UNSET, inspect, to_builtins
 
@@ -40,7 +38,7 @@ except ModuleNotFoundError as error:
 
 __all__ = ["CoterieSource"]
 
-Rows: TypeAlias = list[tuple[object, ...]]
+Rows = list[tuple[object, ...]]
 
 _OPTIONS = ("app", "engine", "map", "topic", "rows", "failondataloss")
 _PAGE = 1000
@@ -150,7 +148,7 @@ class _Reader(DataSourceReader):
         return url
 
     @contextmanager
-    def _connected(self) -> Generator[Callable[..., Any], None, None]:
+    def _connected(self) -> Generator[Callable[..., Any]]:
         app = load_app(self.options["app"])
         with app.sync.connect(self._engine()):
             yield lambda *call: blocking(app._presence, *call)

@@ -3,8 +3,6 @@
 Source: the REST API of YARN's ResourceManager.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

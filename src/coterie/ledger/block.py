@@ -1,7 +1,5 @@
 """The block that runs ledgers on a node, and its settings."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import ClassVar
@@ -18,8 +16,6 @@ from .http import LEDGERS, LedgerPages
 from .ledger import Ledgers
 from .records import LedgerStorage
 from .sealing import Sealer
-
-__all__ = ["LedgerBlock", "LedgerSettings"]
 
 _CHECKS = DoctorChecks({
     "ledger_alarm": DoctorCheck(

@@ -1,7 +1,5 @@
 """The `coterie ledger` commands, which generate keys, show ledgers, and write and check proofs."""
 
-from __future__ import annotations
-
 import secrets
 from pathlib import Path
 from typing import Annotated, Any
@@ -16,8 +14,6 @@ from coterie.errors import AlreadyExists, InvalidArgument
 from . import Ledger, LedgerStatus, Receipt, verify_receipt
 from .files import write_private
 from .notes import Signer, checked_origin
-
-__all__ = ["GROUPS", "check", "key", "prove", "show", "verify"]
 
 GROUPS = {"ledger": "Show ledgers, prove an event, and check that nothing was rewritten."}
 

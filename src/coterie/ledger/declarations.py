@@ -1,12 +1,10 @@
 """The constructor with which an application declares a ledger."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable
 from datetime import timedelta
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from coterie import App, Lease, SchedulePolicy
 from coterie._core.concurrency.synchronous.blocking import Synchronous
@@ -24,15 +22,11 @@ from .ledger import BaseLedger, Ledgers
 from .sealing import Sealer
 from .sequencing import MAX_EVENT_BYTES
 
-__all__ = ["Ledger"]
-
-E = TypeVar("E")
-
 _MAX_NAME = 56
 """The maximum length of a ledger's name, which is part of the names of its schedule and its leader."""
 
 
-class Ledger(BaseLedger[E], Synchronous):
+class Ledger[E](BaseLedger[E], Synchronous):
     """Stores the events of `topic` permanently, in a Merkle tree that lets other parties verify them.
 
     To append an event, publish it to the topic. The topic must have one partition, and its events are limited
@@ -105,7 +99,7 @@ class Ledger(BaseLedger[E], Synchronous):
             ...
 
 
-def _check(topic: Topic[E], id_of: object) -> None:
+def _check[E](topic: Topic[E], id_of: object) -> None:
     if id_of is not None and (not callable(id_of) or inspect.iscoroutinefunction(id_of)):
         raise InvalidConfiguration(
             f"id= of the ledger of {topic!r} must be a function that is not async, got {id_of!r}"

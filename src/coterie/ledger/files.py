@@ -1,13 +1,9 @@
 """Writes files that hold keys."""
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path
 from tempfile import mkstemp
-
-__all__ = ["write_private"]
 
 
 def write_private(path: Path, content: bytes) -> None:

@@ -1,7 +1,5 @@
 """`/ledgers/NAME/`: the checkpoint and the tiles of a ledger. Source: c2sp.org/tlog-tiles."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import Any
@@ -14,8 +12,6 @@ from coterie.errors import InvalidConfiguration, NotFound
 
 from .ledger import BaseLedger, Ledgers
 from .merkle import WIDTH
-
-__all__ = ["LEDGERS", "LedgerPages"]
 
 LEDGERS = "/ledgers/"
 _TILE = re.compile(r"tile/(entries|[0-7])/((?!x000)(?:x[0-9]{3}/){0,5}[0-9]{3})(?:\.p/([1-9][0-9]{0,2}))?")

@@ -1,7 +1,5 @@
 """Reads the private key of a ledger or an account from a file or an environment variable."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from functools import cache, partial
@@ -9,8 +7,6 @@ from pathlib import Path
 
 from coterie._core.kernel.secrets import read_secret
 from coterie.errors import InvalidConfiguration
-
-__all__ = ["KeyReader", "key_reader"]
 
 KeyReader = Callable[[], tuple[str, ...]]
 """A function that returns the private keys in a file or a variable, one per line. The result is cached."""

@@ -1,13 +1,11 @@
 """The operations of a ledger, which proves to other parties that a topic's events were not rewritten."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
 from datetime import timedelta
 from pathlib import Path
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -29,14 +27,10 @@ from .receipts import ERASURE, SALT_BYTES, Proof, Receipt, entry_of
 from .records import Erasure, LedgerRecord, LedgerStorage, id_key, read_erasure
 from .sequencing import Sequencer
 
-__all__ = ["BaseLedger", "LedgerEntry", "LedgerStatus", "Ledgers"]
-
-E = TypeVar("E")
-
 _MAX_REASON_CHARACTERS = 1000
 
 
-class LedgerEntry(msgspec.Struct, Generic[E], frozen=True):
+class LedgerEntry[E](msgspec.Struct, frozen=True):
     """An event in a ledger. If the event was erased, `id` is empty and `value` is None."""
 
     position: int
@@ -60,7 +54,7 @@ class LedgerStatus(msgspec.Struct, frozen=True, kw_only=True):
     checkpoint: str
 
 
-class BaseLedger(Generic[E]):
+class BaseLedger[E]:
     """The implementation of `Ledger`, without the constructor.
 
     The constructor is separate because it imports `LedgerBlock`, which imports this module.

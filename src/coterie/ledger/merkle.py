@@ -5,25 +5,9 @@ level 0 they are leaf hashes, and at each higher level they are the roots of the
 grow.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from hashlib import sha256
 from typing import NamedTuple
-
-__all__ = [
-    "HASH",
-    "WIDTH",
-    "LeafRange",
-    "RightEdge",
-    "Tile",
-    "consistency",
-    "inclusion",
-    "leaf_of",
-    "root_from",
-    "root_of",
-    "roots_from",
-]
 
 HASH = 32
 """The size of a SHA-256 hash, in bytes."""

@@ -4,8 +4,6 @@ Sources: `signed-note`, `tlog-checkpoint` and `tlog-cosignature` at c2sp.org. Py
 more than these formats allow, so each string is first matched in full against a regular expression.
 """
 
-from __future__ import annotations
-
 import re
 from base64 import b64decode, b64encode
 from collections.abc import Collection
@@ -18,17 +16,6 @@ import msgspec
 from coterie.errors import CorruptData, InvalidConfiguration
 
 from .merkle import HASH
-
-__all__ = [
-    "COSIGNATURE",
-    "SIGNATURE",
-    "Checkpoint",
-    "Signer",
-    "Verifier",
-    "as_base64",
-    "checked_origin",
-    "from_base64",
-]
 
 SIGNATURE = b"\1"
 """The type byte of a ledger's Ed25519 key."""

@@ -7,8 +7,6 @@ group both all bank auditor
 quorum both
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Container
 from typing import NamedTuple
@@ -16,8 +14,6 @@ from typing import NamedTuple
 from coterie.errors import CorruptData, InvalidConfiguration
 
 from .notes import COSIGNATURE, SIGNATURE, Checkpoint, Verifier
-
-__all__ = ["Policy", "Witness"]
 
 _MAX_WITNESSES = 64
 """The most witnesses that a policy may name. A checkpoint can hold at most 100 signatures."""

@@ -5,8 +5,6 @@ by a label: either `event ` and the id, or `erasure`. The tree therefore reveals
 stays valid when a record is deleted.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from hashlib import sha256
@@ -19,8 +17,6 @@ from coterie.errors import CorruptData
 from .merkle import HASH, leaf_of, root_from
 from .notes import Checkpoint, as_base64, from_base64
 from .policy import Policy
-
-__all__ = ["ERASURE", "EVENT", "SALT_BYTES", "Proof", "Proven", "Receipt", "entry_of", "verify_receipt"]
 
 SALT_BYTES = 16
 EVENT = b"event "

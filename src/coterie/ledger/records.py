@@ -3,8 +3,6 @@
 It consists of three strong maps, so that one transaction can change them all and move the topic's cursor.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
@@ -21,8 +19,6 @@ from coterie._core.maps.binding import binding_of
 from .merkle import HASH, WIDTH, leaf_of
 from .receipts import EVENT, SALT_BYTES, entry_of
 from .tree import Tree, key_of
-
-__all__ = ["HEAD", "Erasure", "LedgerRecord", "LedgerStorage", "Seal", "TreeHead", "id_key", "read_erasure"]
 
 HEAD = "head"
 

@@ -6,8 +6,6 @@ sends the last checkpoint to the witnesses again. After a restore from a backup 
 and report that before the sealer has signed a fork.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from contextlib import AsyncExitStack, aclosing, suppress
@@ -27,8 +25,6 @@ from .notes import Checkpoint, Signer, Verifier
 from .policy import Policy
 from .records import HEAD, LedgerStorage, Seal
 from .witnesses import WitnessClient
-
-__all__ = ["Sealer"]
 
 _log = logging.getLogger("coterie.ledger")
 

@@ -1,7 +1,5 @@
 """The consumer group that appends a topic's events to its ledger, in the commit that moves its cursor."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterable
 from typing import Any
@@ -19,8 +17,6 @@ from coterie.events.storage.retention import LEDGER_GROUP
 
 from .receipts import EVENT, SALT_BYTES
 from .records import LedgerRecord, LedgerStorage, TreeHead, id_key
-
-__all__ = ["MAX_EVENT_BYTES", "Sequencer"]
 
 _log = logging.getLogger("coterie.ledger")
 

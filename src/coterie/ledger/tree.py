@@ -1,14 +1,10 @@
 """Reads and verifies a ledger's Merkle tree, whose tiles are stored in the engine."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterable, Awaitable, Callable, Iterable, Mapping, Sequence
 
 from coterie.errors import CorruptData
 
 from .merkle import HASH, WIDTH, LeafRange, RightEdge, Tile, consistency, root_of, roots_from
-
-__all__ = ["Tree", "key_of"]
 
 
 def key_of(tile: Tile) -> str:

@@ -1,7 +1,5 @@
 """Asks a witness to cosign a checkpoint. Source: c2sp.org/tlog-witness."""
 
-from __future__ import annotations
-
 import re
 from http import HTTPStatus
 
@@ -11,8 +9,6 @@ from .merkle import consistency
 from .notes import Checkpoint, as_base64
 from .policy import Witness
 from .tree import Tree
-
-__all__ = ["WitnessClient"]
 
 _TIMEOUT_S = 10.0
 _MAX_RESPONSE_BYTES = 16 * 1024
@@ -55,7 +51,7 @@ class WitnessClient:
             )
         try:
             line = Checkpoint.parse(f"{checkpoint.body}\n{body}")._signers([key])[key]
-        except (CorruptData, KeyError):
+        except CorruptData, KeyError:
             raise Unavailable(f"the witness {name} did not sign with its key in the policy") from None
         self._known_size = checkpoint.size
         return line

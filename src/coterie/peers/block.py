@@ -1,7 +1,5 @@
 """The extension that connects an app's nodes to each other."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Coroutine, Iterable
@@ -25,8 +23,6 @@ from .detection.block import DetectionBlock
 from .network import open_credentials, open_wire
 from .reachability import Reachability
 from .tls.block import TlsBlock
-
-__all__ = ["PeersBlock"]
 
 _log = logging.getLogger("coterie.node")
 

@@ -1,7 +1,5 @@
 """Opens the TCP wire with the credentials that the settings name."""
 
-from __future__ import annotations
-
 import socket
 
 from coterie._core.errors import InvalidConfiguration
@@ -11,8 +9,6 @@ from coterie._core.ports.tls import Credentials
 
 from .tcp import TcpWire, WireConfig
 from .tls.credentials import FileCredentials, KeyCredentials
-
-__all__ = ["open_credentials", "open_wire"]
 
 
 def open_credentials(app: str, config: NodeConfig, *, clock: Clock, entropy: Entropy) -> Credentials | None:

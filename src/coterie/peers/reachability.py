@@ -1,7 +1,5 @@
 """Checks whether nodes on other hosts can reach this node, by asking them to call it back."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 
@@ -11,8 +9,6 @@ from coterie._core.cluster.node_requests import PING, NodeRequest
 from coterie._core.errors import CoterieError
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.kernel.settings.addresses import is_loopback
-
-__all__ = ["Reachability"]
 
 _CALL_BACK = NodeRequest[str, str]("call_back")
 _log = logging.getLogger("coterie.membership")

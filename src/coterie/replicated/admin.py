@@ -3,8 +3,6 @@
 The query needs no engine, so it also works during a network partition.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Literal
 
@@ -20,8 +18,6 @@ from .merged.access.maps import MergedMap
 from .merged.block import ReplicationBlock
 from .merged.inspection import ReplicaReport
 from .merged.peers.messenger import Counters
-
-__all__ = ["MapHealth", "Replication", "replication"]
 
 _IN_FLIGHT_S = 2.0
 """Undelivered changes younger than this are considered in flight, and are not reported as a problem."""

@@ -1,7 +1,5 @@
 """The `coterie maps copies` command, which shows an app's maps and the health of their replicas."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 from typing import cast
@@ -27,10 +25,6 @@ from .merged.access.maps import MergedMap
 from .merged.block import ReplicationBlock
 from .merged.directories import remembered_nodes, replicas_directory
 from .merged.peers.messenger import Contact
-
-__all__ = [
-    "list_copies",
-]
 
 _MAX_EDGES = 20
 

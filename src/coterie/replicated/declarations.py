@@ -1,12 +1,10 @@
 """The replicated maps that an application declares: `EventualMap`, `CausalMap` and `LargeMap`."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
 from contextlib import aclosing
 from datetime import timedelta
 from functools import partial
-from typing import TYPE_CHECKING, NoReturn, TypeVar
+from typing import TYPE_CHECKING, NoReturn
 
 from coterie import App, Item, MapChange
 from coterie._core.effects.steps import recorded, recording
@@ -15,22 +13,17 @@ from coterie._core.ranges import DAY_S, Range, in_seconds
 from coterie.errors import Unsupported
 
 from . import sync_types
-from .merged.access.maps import MergedMap
-from .merged.access.tokens import Dependencies, Seen, SeenChange, SeenItem
-from .merged.spec import LARGE
-
-__all__ = ["CausalMap", "EventualMap", "LargeMap"]
-
 from .crdt import EMPTY, CrdtEntries, Mergeable
 from .edge.extension import EdgesBlock
 from .large.block import LargeMapBlock
+from .merged.access.maps import MergedMap
+from .merged.access.tokens import Dependencies, Seen, SeenChange, SeenItem
 from .merged.block import ReplicationBlock
+from .merged.spec import LARGE
 from .scans import recorded_scan
 
-M = TypeVar("M", bound=Mergeable)
 
-
-class _KeyOperations(MergedMap[M]):
+class _KeyOperations[M: Mergeable](MergedMap[M]):
     """The operations on single keys, which eventual and large maps share."""
 
     async def get(self, key: str, *, fresh: bool = False) -> M:
@@ -99,7 +92,7 @@ class _KeyOperations(MergedMap[M]):
         await self._write(access, stored, None, durable=durable)
 
 
-class EventualMap(_KeyOperations[M]):
+class EventualMap[M: Mergeable](_KeyOperations[M]):
     """A map from strings to mergeable values, replicated on every node.
 
     Every node accepts writes, even while it is isolated, and all replicas converge. Keys are non-empty
@@ -139,7 +132,7 @@ class EventualMap(_KeyOperations[M]):
 
     async def scan(
         self, prefix: str = "", *, limit: int | None = None, fresh: bool = False
-    ) -> AsyncGenerator[Item[M], None]:
+    ) -> AsyncGenerator[Item[M]]:
         """Yield the keys that start with `prefix` and have a value, in order. `version` is always 0.
 
         Args:
@@ -149,7 +142,7 @@ class EventualMap(_KeyOperations[M]):
         """
         access, base = self._locate_prefix(prefix, fresh=fresh)
 
-        async def present(last: str) -> AsyncGenerator[tuple[str, str, bytes], None]:
+        async def present(last: str) -> AsyncGenerator[tuple[str, str, bytes]]:
             async with aclosing(self._scan(access, base + prefix, last, fresh=fresh)) as rows:
                 async for stored, entries in rows:
                     yield stored, stored, entries.encode()
@@ -159,7 +152,7 @@ class EventualMap(_KeyOperations[M]):
             async for stored, encoded in found:
                 yield Item(stored[len(base) :], self._kind.view(CrdtEntries.decode(encoded)), 0)
 
-    async def watch(self, prefix: str = "", *, initial: bool = True) -> AsyncGenerator[MapChange[M], None]:
+    async def watch(self, prefix: str = "", *, initial: bool = True) -> AsyncGenerator[MapChange[M]]:
         """Yield the existing values of the keys that start with `prefix`, and then each change to those keys.
 
         A slow watcher may miss intermediate states, but never a key's newest state. `version` is always 0.
@@ -177,7 +170,7 @@ class EventualMap(_KeyOperations[M]):
                 yield MapChange(key, value, 0, deleted=value is None)
 
 
-class CausalMap(MergedMap[M]):
+class CausalMap[M: Mergeable](MergedMap[M]):
     """A map like `EventualMap`, whose operations can be ordered after earlier ones, on any node.
 
     Each operation returns a token, which is a short URL-safe string. An operation that receives the token as
@@ -275,12 +268,12 @@ class CausalMap(MergedMap[M]):
         limit: int | None = None,
         stale: bool = False,
         fresh: bool = False,
-    ) -> AsyncGenerator[SeenItem[M], None]:
+    ) -> AsyncGenerator[SeenItem[M]]:
         """Like `EventualMap.scan`, but each item also has a `token`."""
         access, base = self._locate_prefix(prefix, fresh=fresh, stale=stale)
         needs = Dependencies(after, wait_s=self.wait_s, stale=stale)
 
-        async def present(last: str) -> AsyncGenerator[tuple[str, str, tuple[bytes, str]], None]:
+        async def present(last: str) -> AsyncGenerator[tuple[str, str, tuple[bytes, str]]]:
             async with aclosing(self._scan(access.after(needs), base + prefix, last, fresh=fresh)) as rows:
                 async for stored, entries in rows:
                     yield stored, stored, (entries.encode(), needs.token)
@@ -297,7 +290,7 @@ class CausalMap(MergedMap[M]):
 
     async def watch(
         self, prefix: str = "", *, after: str | Iterable[str] = "", initial: bool = True
-    ) -> AsyncGenerator[SeenChange[M], None]:
+    ) -> AsyncGenerator[SeenChange[M]]:
         """Like `EventualMap.watch`, but each change also has a `token`."""
         access, base = self._locate_prefix(prefix)
         needs = Dependencies(after, wait_s=self.wait_s)
@@ -336,7 +329,7 @@ class CausalMap(MergedMap[M]):
         return Seen(self._kind.view(CrdtEntries.decode(entries)), token)
 
 
-class LargeMap(_KeyOperations[M]):
+class LargeMap[M: Mergeable](_KeyOperations[M]):
     """An eventual map that is not replicated on the nodes, so it may be larger than any of them.
 
     Each operation goes to the engine in the setting `rows`, or by default to the Store. A large map cannot be

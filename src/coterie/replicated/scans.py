@@ -1,28 +1,22 @@
 """Journaled scans of replicated maps, so that code that runs again sees the same items."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import AsyncGenerator, Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from coterie._core.effects.steps import recorded, recording
-
-__all__ = ["recorded_scan"]
-
-T = TypeVar("T")
 
 _SCAN_ITEMS = 500
 """The maximum number of scanned items in one journal record."""
 
 
-async def recorded_scan(
+async def recorded_scan[T](
     name: str,
-    scan: Callable[[str], AsyncGenerator[tuple[str, str, T], None]],
+    scan: Callable[[str], AsyncGenerator[tuple[str, str, T]]],
     tp: Any,
     *arguments: object,
     limit: int | None = None,
-) -> AsyncGenerator[tuple[str, T], None]:
+) -> AsyncGenerator[tuple[str, T]]:
     """Yield up to `limit` keys and values of a scan, and journal them in pages. Each value is a `tp`.
 
     `scan(after)` must yield `(cursor, key, value)` for all cursors above `after`, in order. After a replay,
@@ -31,7 +25,7 @@ async def recorded_scan(
     replayed = set[str]()
     after = ""
     left = math.inf if limit is None else limit
-    items: AsyncGenerator[tuple[str, str, T], None] | None = None
+    items: AsyncGenerator[tuple[str, str, T]] | None = None
 
     async def read() -> list[tuple[str, str, T]]:
         nonlocal items

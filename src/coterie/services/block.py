@@ -1,7 +1,5 @@
 """The block that hosts an app's services on a node and connects the clients of those services."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 from collections.abc import Iterable, Mapping
@@ -53,8 +51,6 @@ from .settings import ServiceSettings
 from .spec import MethodSpec, ServiceSpec
 from .telemetry.observed import ObservedBinding, ObservedDispatcher
 from .telemetry.statistics import CALLS, PEER_CALLS
-
-__all__ = ["BREAKERS", "ServiceBlock"]
 
 BREAKERS = NodeRequest[None, list[tuple[str, str, str]]]("breakers")
 _STREAM_GRACE_S = 5.0

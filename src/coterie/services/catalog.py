@@ -1,7 +1,5 @@
 """The registry of an app's declared services, clients and default policies."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 
@@ -11,8 +9,6 @@ from .apps.providers import Provider
 from .calling.clients import ClientSpec
 from .resilience import Listener, Policy
 from .spec import Admission, ServiceSpec
-
-__all__ = ["ServiceCatalog", "services_of"]
 
 
 class ServiceCatalog:

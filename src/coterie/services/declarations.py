@@ -1,11 +1,9 @@
 """The functions and classes with which an app declares services, clients and rate limits."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Coroutine
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from coterie import App, Workflow
 from coterie._core.codec.annotations import signature_of
@@ -27,26 +25,8 @@ from .resilience.block import LimitBlock
 from .resilience.shared_rate import SharedRate, WhenUnsure
 from .spec import admission_of, describe
 
-__all__ = [
-    "Instances",
-    "RateLimit",
-    "check_class",
-    "client",
-    "export_workflow",
-    "on_policy",
-    "remote_workflow",
-    "service",
-    "set_defaults",
-]
 
-P = ParamSpec("P")
-R = TypeVar("R")
-S = TypeVar("S")
-W = TypeVar("W", bound=Workflow[..., Any])
-L = TypeVar("L", bound=Listener)
-
-
-def service(
+def service[S](
     app: App,
     *,
     name: str | None = None,
@@ -87,7 +67,7 @@ def service(
     return declare
 
 
-def client(
+def client[S](
     declaring: App,
     cls: type[S],
     /,
@@ -157,7 +137,7 @@ def _provider_of(app: str, at: str | None, token: Token | None, *, has_balancer:
     return Provider(app, at, token)
 
 
-def export_workflow(app: App, *, allow: Who | None = None) -> Callable[[W], W]:
+def export_workflow[W: Workflow[..., Any]](app: App, *, allow: Who | None = None) -> Callable[[W], W]:
     """Let other apps start a workflow or a task, wait for it, and cancel it. See `remote_workflow`.
 
         @export_workflow(app, allow=PARTNER)
@@ -192,7 +172,7 @@ def export_workflow(app: App, *, allow: Who | None = None) -> Callable[[W], W]:
     return declare
 
 
-def remote_workflow(
+def remote_workflow[**P, R](
     declaring: App, /, *, app: str, at: str | None = None, token: Token | None = None
 ) -> Callable[[Callable[P, Coroutine[Any, Any, R]]], RemoteWorkflow[P, R]]:
     """Declare a workflow or a task that another app exports. The function's body never runs.
@@ -244,7 +224,7 @@ def set_defaults(
         catalog.admission = admission_of(f"the app {app.name!r}", limit, queue)
 
 
-def on_policy(app: App) -> Callable[[L], L]:
+def on_policy[L: Listener](app: App) -> Callable[[L], L]:
     """Call the decorated function with each `PolicyEvent` of the clients of `app`, on every node.
 
     The listener runs in the middle of a call, so it must be quick. Any exception that it raises is logged.

@@ -1,7 +1,5 @@
 """Service discovery: derives from the cluster's membership which nodes accept calls to each service."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Callable, Collection, Iterator, Mapping, Sequence
 from operator import attrgetter
 
@@ -10,8 +8,6 @@ import msgspec
 from coterie._core.cluster.members import Announcement, Member, MemberState
 from coterie._core.cluster.membership.membership import Membership
 from coterie._core.ports.context import current
-
-__all__ = ["OFFER", "Instance", "Offer", "ServiceDirectory", "ServiceEndpoint", "ServiceInstances"]
 
 
 class Offer(msgspec.Struct, frozen=True):
@@ -119,7 +115,7 @@ class ServiceInstances:
         members = _directory().members(self.service)
         return [Instance(member.id, member.name, member.address, member.http) for member in members]
 
-    async def watch(self) -> AsyncGenerator[Sequence[Instance], None]:
+    async def watch(self) -> AsyncGenerator[Sequence[Instance]]:
         """Yield the current instances, then again after each change, forever. States may be skipped."""
         last: Sequence[Instance] | None = None
         while True:

@@ -1,15 +1,11 @@
 """Inspects a service's class: unwraps decorated methods, and resolves type variables of generic bases."""
 
-from __future__ import annotations
-
 import inspect
 from typing import Any, TypeVar, get_args, get_origin
 
 from coterie._core.codec.annotations import with_types
 from coterie._core.concurrency.synchronous.plain import FunctionWrapper
 from coterie.errors import InvalidConfiguration
-
-__all__ = ["method_of", "substituted", "typevars_of"]
 
 
 def method_of(cls: type[object], name: str) -> Any:

@@ -1,11 +1,8 @@
 """How a method that has failed is logged and reported, and how streams end when a node shuts down."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncGenerator, Awaitable
-from typing import TypeVar
 
 from coterie import CoterieError
 from coterie._core.concurrency.stepping import within
@@ -18,20 +15,6 @@ from coterie._core.telemetry.tracing import trace_ids
 from coterie.errors import DeadlineExceeded, KeyReused, Outcome, Unavailable
 
 from .spec import MethodSpec
-
-__all__ = [
-    "OUTAGE_LOGGER",
-    "KeyExpired",
-    "Redirect",
-    "StreamCutoff",
-    "count_outage",
-    "log_undeclared",
-    "too_late",
-    "unreachable",
-]
-
-T = TypeVar("T")
-
 
 _log = logging.getLogger("coterie.services")
 
@@ -59,7 +42,7 @@ class StreamCutoff:
         self._ended = False
         self._waiting: dict[asyncio.Timeout, None] = {}
 
-    def next(self, items: AsyncGenerator[T, None], method: MethodSpec, until: float | None) -> Awaitable[T]:
+    def next[T](self, items: AsyncGenerator[T], method: MethodSpec, until: float | None) -> Awaitable[T]:
         """Wait for the next item. Raises `DeadlineExceeded` at `until`, and `Unavailable` after `end`."""
         if self._ended:
             raise self._error(method)

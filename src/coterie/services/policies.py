@@ -1,10 +1,8 @@
 """Decorators that set a service method's idempotency, caching, policy, concurrency limit and priority."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import timedelta
-from typing import Any, TypeVar, overload
+from typing import Any, overload
 
 from coterie._core.no_effect import warn_of_option
 from coterie._core.ranges import DAY_S, Range, check_choice, in_seconds
@@ -14,15 +12,13 @@ from .resilience import Policy, Priority, QueueConfig
 from .resilience.policy import DEFAULT_POLICY
 from .spec import MethodSpec, ServiceSpec, admission_of
 
-__all__ = ["cacheable", "idempotent", "limit", "policy", "policy_of", "priority"]
-
-F = TypeVar("F", bound=Callable[..., object])
-
 
 @overload
-def idempotent(function: F) -> F: ...
+def idempotent[F: Callable[..., object]](function: F) -> F: ...
 @overload
-def idempotent(*, by_nature: bool = False, repeatable: bool = False) -> Callable[[F], F]: ...
+def idempotent[F: Callable[..., object]](
+    *, by_nature: bool = False, repeatable: bool = False
+) -> Callable[[F], F]: ...
 def idempotent(function: Any = None, *, by_nature: bool = False, repeatable: bool = False) -> Any:
     """Declare that a service method is safe to call again, so that its policy may retry it.
 
@@ -38,7 +34,7 @@ def idempotent(function: Any = None, *, by_nature: bool = False, repeatable: boo
             top and repeats all of its side effects.
     """
 
-    def mark(function: F) -> F:
+    def mark[F: Callable[..., object]](function: F) -> F:
         if by_nature and repeatable:
             where = f"on {function.__qualname__}, which is idempotent by nature"
             warn_of_option("repeatable=", where, hint="remove it")
@@ -54,7 +50,7 @@ def idempotent(function: Any = None, *, by_nature: bool = False, repeatable: boo
     return mark if function is None else mark(function)
 
 
-def cacheable(*, max_age_s: int | timedelta) -> Callable[[F], F]:
+def cacheable[F: Callable[..., object]](*, max_age_s: int | timedelta) -> Callable[[F], F]:
     """Serve a method at `GET /Service/method?name=value`, and let HTTP caches store it for `max_age_s`.
 
     During a GET request, the method and everything that it calls may only read. Shared caches may store the
@@ -76,7 +72,7 @@ def cacheable(*, max_age_s: int | timedelta) -> Callable[[F], F]:
     return decorate
 
 
-def policy(policy: Policy) -> Callable[[F], F]:
+def policy[F: Callable[..., object]](policy: Policy) -> Callable[[F], F]:
     """Give a service method its own policy."""
     if not isinstance(policy, Policy):
         raise InvalidConfiguration(
@@ -95,7 +91,7 @@ def policy_of(spec: ServiceSpec, method: MethodSpec, *, client: Policy | None, a
     return client or method.policy or spec.policy or app or DEFAULT_POLICY
 
 
-def limit(at_once: int, *, queue: QueueConfig | None = None) -> Callable[[F], F]:
+def limit[F: Callable[..., object]](at_once: int, *, queue: QueueConfig | None = None) -> Callable[[F], F]:
     """Limit how many calls to a service method one node handles concurrently.
 
     The service's own limit, if it has one, also applies.
@@ -113,7 +109,7 @@ def limit(at_once: int, *, queue: QueueConfig | None = None) -> Callable[[F], F]
     return decorate
 
 
-def priority(level: Priority) -> Callable[[F], F]:
+def priority[F: Callable[..., object]](level: Priority) -> Callable[[F], F]:
     """Set the priority, from 0 (highest) to 3, of a method's calls while they queue for a limit."""
     check_choice("a priority", level, (0, 1, 2, 3))
 

@@ -1,7 +1,5 @@
 """The node settings that configure services."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import TYPE_CHECKING, Annotated, ClassVar
@@ -11,8 +9,6 @@ import msgspec
 from coterie._core.kernel.settings.config import Settings, check_address, setting
 from coterie._core.ranges import DAY_S, Range
 from coterie._core.telemetry.logs import redact
-
-__all__ = ["ProviderSettings", "ServiceSettings"]
 
 
 class ProviderSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

@@ -1,7 +1,5 @@
 """The description of a service: its methods, their parameters and results, read from the class."""
 
-from __future__ import annotations
-
 import copy
 import hashlib
 import inspect
@@ -38,19 +36,6 @@ from coterie.errors import InvalidArgument, InvalidConfiguration, NotFound, Remo
 from .methods import method_of, substituted, typevars_of
 from .resilience import Policy, Priority, QueueConfig
 from .resilience.limiter import check_limit
-
-__all__ = [
-    "Admission",
-    "MethodSpec",
-    "ParameterSpec",
-    "ServiceSpec",
-    "UnreadableResult",
-    "admission_of",
-    "describe",
-    "describe_method",
-    "names_in",
-    "with_names",
-]
 
 _STREAMS = (AsyncIterator, AsyncIterable, AsyncGenerator)
 _astuple = msgspec.structs.astuple

@@ -1,7 +1,5 @@
 """A test cluster that runs the nodes of one or several apps in one process."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Generator, Mapping
 from contextlib import AbstractContextManager, AsyncExitStack, contextmanager, suppress
@@ -12,7 +10,7 @@ from importlib import import_module
 from operator import attrgetter
 from tempfile import TemporaryDirectory
 from types import ModuleType, TracebackType
-from typing import TYPE_CHECKING, Any, Self, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Self, cast
 
 from msgspec.structs import asdict
 
@@ -45,9 +43,6 @@ from .open_runs import describe_open_runs, skip_backoffs
 if TYPE_CHECKING:
     from coterie.events import Topic
 
-__all__ = ["Cluster"]
-
-E = TypeVar("E")
 
 _POLL_S = 0.005
 _GRACE_S = 30.0
@@ -246,7 +241,7 @@ class Cluster:
             quiet = 0 if left else quiet + 1
             await asyncio.sleep(_POLL_S)
 
-    async def _in_each_app(self, function: Callable[[Runtime], Awaitable[E]]) -> list[E]:
+    async def _in_each_app[E](self, function: Callable[[Runtime], Awaitable[E]]) -> list[E]:
         """Call `function` on the first node of each app that has one, and return the results."""
         results = []
         for cluster in self._by_app.values():
@@ -271,7 +266,7 @@ class Cluster:
             await self._wait_for(partial(self._unfinished, TablesBlock), timeout_s)
             return await _arguments_of_runs(task)
 
-    async def feed(
+    async def feed[E](
         self,
         topic: Topic[E],
         event: E | bytes,
@@ -293,7 +288,7 @@ class Cluster:
         with self.on(self.nodes[0]):
             await _topic_helpers().feed(topic, event, key, headers or ())
 
-    async def published(self, topic: Topic[E], *, timeout_s: float | timedelta = 30.0) -> list[E]:
+    async def published[E](self, topic: Topic[E], *, timeout_s: float | timedelta = 30.0) -> list[E]:
         """Return the events that the app has published to a topic, oldest first.
 
         Like `started`, this waits up to `timeout_s` for the outboxes, but not for tasks or handlers.
@@ -387,7 +382,7 @@ class Cluster:
 
     @staticmethod
     @contextmanager
-    def on(node: Node | App) -> Generator[None, None, None]:
+    def on(node: Node | App) -> Generator[None]:
         """Make handles act on `node` inside the `with` block. An app stands for its first running node."""
         if isinstance(node, Node):
             call = node._call

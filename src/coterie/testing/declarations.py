@@ -3,15 +3,13 @@
 None of the declared functions runs outside the simulator.
 """
 
-from __future__ import annotations
-
 import inspect
 import re
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from datetime import timedelta
 from functools import partial
-from typing import Any, ParamSpec, TypeVar, overload
+from typing import Any, overload
 
 import msgspec
 
@@ -23,15 +21,6 @@ from coterie._ops.http.request import ASGIApp
 from coterie.errors import InvalidConfiguration, NotRunning
 
 from .extensions import check_distinct
-
-__all__ = ["OutsideSystem", "Promise", "Simulation", "SimulationDeclarations", "Workload"]
-
-W = TypeVar("W", bound=Callable[..., object])
-A = TypeVar("A", bound=ASGIApp | Callable[[], ASGIApp])
-P = ParamSpec("P")
-E = TypeVar("E", bound=type[Exception])
-F = TypeVar("F", bound=Callable[[], object])
-S = TypeVar("S", bound=Callable[[str], object])
 
 
 class Workload(msgspec.Struct, frozen=True, kw_only=True):
@@ -111,7 +100,7 @@ class Simulation:
         self._declared.other_apps.update({other.name: other for other in others})
 
     @contextmanager
-    def on(self, app: App) -> Generator[None, None, None]:
+    def on(self, app: App) -> Generator[None]:
         """In a promise, make the handles of another simulated app work inside the `with` block."""
         call = current().bindings.get((Call, app.name))
         if call is None:
@@ -125,7 +114,7 @@ class Simulation:
         finally:
             CURRENT.reset(token)
 
-    def simulated_database(self, function: S) -> S:
+    def simulated_database[S: Callable[[str], object]](self, function: S) -> S:
         """Declare the function that creates the application's tables and initial rows for `coterie sim`.
 
         The function, `async` or not, receives the URL of an empty database. The application's own connections
@@ -146,10 +135,12 @@ class Simulation:
         return function
 
     @overload
-    def workload(self, function: W) -> W: ...
+    def workload[W: Callable[..., object]](self, function: W) -> W: ...
     @overload
-    def workload(self, *, clients: int = 1, pause_s: float | timedelta = 1.0) -> Callable[[W], W]: ...
-    def workload(
+    def workload[W: Callable[..., object]](
+        self, *, clients: int = 1, pause_s: float | timedelta = 1.0
+    ) -> Callable[[W], W]: ...
+    def workload[W: Callable[..., object]](
         self, function: W | None = None, *, clients: int = 1, pause_s: float | timedelta = 1.0
     ) -> Any:
         """Declare a client of the app for `coterie sim`. This has no effect outside the simulator.
@@ -171,7 +162,7 @@ class Simulation:
 
         return declare if function is None else declare(function)
 
-    def always(self, function: F) -> F:
+    def always[F: Callable[[], object]](self, function: F) -> F:
         """Declare an invariant for `coterie sim`, which must hold whenever no operation is in progress.
 
         The function, `async` or not, runs on a client and takes no arguments. It reports a violation by
@@ -182,10 +173,14 @@ class Simulation:
         return function
 
     @overload
-    def eventually(self, function: F) -> F: ...
+    def eventually[F: Callable[[], object]](self, function: F) -> F: ...
     @overload
-    def eventually(self, *, within_s: float | timedelta = 30.0) -> Callable[[F], F]: ...
-    def eventually(self, function: F | None = None, *, within_s: float | timedelta = 30.0) -> Any:
+    def eventually[F: Callable[[], object]](
+        self, *, within_s: float | timedelta = 30.0
+    ) -> Callable[[F], F]: ...
+    def eventually[F: Callable[[], object]](
+        self, function: F | None = None, *, within_s: float | timedelta = 30.0
+    ) -> Any:
         """Declare a condition that must become true within `within_s` seconds after the last fault.
 
         Write the function as for `always`.
@@ -198,7 +193,7 @@ class Simulation:
 
         return declare if function is None else declare(function)
 
-    def sometimes(self, function: F) -> F:
+    def sometimes[F: Callable[[], object]](self, function: F) -> F:
         """Declare a condition that must be true for at least one seed, to show that a case was exercised.
 
         Write the function as for `always`. It is checked every few seconds and at the end.
@@ -206,7 +201,7 @@ class Simulation:
         self._declared.occasions.append(_promise("sometimes", function))
         return function
 
-    def expected_error(self, cls: E) -> E:
+    def expected_error[E: type[Exception]](self, cls: E) -> E:
         """Tell `coterie sim` that this exception class does not indicate a bug, wherever it is raised.
 
         The class may come from a library. Unlike `app.error`, this changes nothing outside the simulator: a
@@ -220,7 +215,7 @@ class Simulation:
         self._declared.expected_errors.append(cls)
         return cls
 
-    def outside(self, host: str) -> Callable[[A], A]:
+    def outside[A: ASGIApp | Callable[[], ASGIApp]](self, host: str) -> Callable[[A], A]:
         """Declare a stand-in (a fake) for the HTTP server `host`, as `name` or `name:port`, in `coterie sim`.
 
         Decorate an ASGI app, or a function without arguments that returns one. In each universe, the stand-in
@@ -249,7 +244,7 @@ class Simulation:
 
         return declare
 
-    def send_webhook(self, function: Callable[P, object], /, *args: P.args, **kwargs: P.kwargs) -> None:
+    def send_webhook[**P](self, function: Callable[P, object], /, *args: P.args, **kwargs: P.kwargs) -> None:
         """Send a webhook from a fake server, by calling `function`, `async` or not, in the background.
 
         As with a real provider, the call may happen before the stand-in's response arrives, or late, or

@@ -1,11 +1,7 @@
 """Finds the path of an open file descriptor, on Linux and on macOS."""
 
-from __future__ import annotations
-
 import fcntl
 import os
-
-__all__ = ["path_of"]
 
 _MAXPATHLEN = 1024
 

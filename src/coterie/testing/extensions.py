@@ -4,8 +4,6 @@ What the simulator or the review knows about the extension `coterie.NAME` is in 
 own package `extensions`. That module is imported only for an app that uses the extension.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import fields
 from importlib import import_module
@@ -16,8 +14,6 @@ from typing import cast
 from coterie._core.kernel.settings.config import Settings
 from coterie._core.node import App
 from coterie.errors import InvalidConfiguration
-
-__all__ = ["check_distinct", "gateways_for", "modules_for", "settings_for"]
 
 
 def modules_for(package: str, *apps: App) -> list[ModuleType]:

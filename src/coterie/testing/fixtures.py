@@ -1,7 +1,5 @@
 """Fixtures for pytest."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import AsyncGenerator, Generator
 from contextlib import ExitStack
@@ -15,8 +13,6 @@ from coterie._core.node import App
 from coterie.errors import InvalidConfiguration
 
 from .cluster import Cluster
-
-__all__ = ["cluster_fixture"]
 
 
 def cluster_fixture(app: App, /, *others: App, nodes: int = 1, anyio: bool = False, **options: Any) -> Any:
@@ -41,13 +37,13 @@ def cluster_fixture(app: App, /, *others: App, nodes: int = 1, anyio: bool = Fal
         **options: Passed to `Cluster`.
     """
 
-    def in_the_background(request: Any) -> Generator[Any, None, None]:
+    def in_the_background(request: Any) -> Generator[Any]:
         if inspect.iscoroutinefunction(request.function):
             raise InvalidConfiguration("an `async` test needs pytest-asyncio, or cluster_fixture(anyio=True)")
         with Cluster(app, *others, nodes=nodes, **options).sync as running:
             yield running
 
-    async def cluster(request: Any) -> AsyncGenerator[Any, None]:
+    async def cluster(request: Any) -> AsyncGenerator[Any]:
         new = Cluster(app, *others, nodes=nodes, **options)
         if inspect.iscoroutinefunction(request.function):
             async with new:

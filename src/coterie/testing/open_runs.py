@@ -1,7 +1,5 @@
 """What `Cluster.run_until_idle` does with open runs: it ends their backoffs, and says why they remain."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from coterie._core.errors import Conflict, NotFound
@@ -13,8 +11,6 @@ from coterie._core.runs.filters import Filter
 from coterie._core.runs.search import find_runs
 from coterie._core.runs.state import RunRecord, Status
 from coterie._ops.admin.run_details import show_run
-
-__all__ = ["describe_open_runs", "skip_backoffs"]
 
 _MAX_SKIPPED = 1000
 _MAX_DESCRIBED = 10

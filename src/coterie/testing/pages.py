@@ -1,12 +1,8 @@
 """The frame and the styles of the simulator's HTML pages."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from coterie._ops.html import Markup, Template, element
-
-__all__ = ["PAGE", "fault_list", "headline"]
 
 PAGE = Template(
     """

@@ -3,8 +3,6 @@
 `coterie runs export` writes these files, and tests replay them with `replay_workflows`.
 """
 
-from __future__ import annotations
-
 import base64
 from os import PathLike
 from pathlib import Path
@@ -22,8 +20,6 @@ from coterie._core.runs.journal import OnRetry, StepDetail, read_detail
 from coterie._core.runs.state import RunOutcome, RunProgress, RunRecord, RunRequest, Status, encode
 from coterie._core.tasks.workflow import declared_workflows
 from coterie.errors import InvalidArgument, Outcome
-
-__all__ = ["RecordedRun", "RecordedRuns", "read_runs", "record_run", "replay_run", "replay_workflows"]
 
 _FORMAT = 2
 """The version of the file format."""
@@ -145,7 +141,7 @@ def _readable(encoded: bytes) -> Any:
         back = msgspec.json.decode(msgspec.json.encode(value))
         if encode(back) == encode(value) and not (isinstance(value, dict) and _PACKED in value):
             return value
-    except (msgspec.DecodeError, TypeError, ValueError, OverflowError, RecursionError):
+    except msgspec.DecodeError, TypeError, ValueError, OverflowError, RecursionError:
         pass
     return {_PACKED: base64.b64encode(encoded).decode()}
 

@@ -3,12 +3,10 @@
 from collections.abc import Mapping
 from contextlib import AbstractContextManager
 from datetime import timedelta
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from coterie import App, Node, Workflow
 from coterie.events import Topic
-
-_E = TypeVar("_E")
 
 class _Form:
     @property
@@ -25,16 +23,16 @@ class BlockingCluster(_Form):
         self, task: Workflow[..., Any], *, timeout_s: float | timedelta = 30.0
     ) -> list[dict[str, object]]:
         """Return the arguments of each run of a task or workflow, as dicts by parameter name, oldest first."""
-    def feed(
+    def feed[E](
         self,
-        topic: Topic[_E],
-        event: _E | bytes,
+        topic: Topic[E],
+        event: E | bytes,
         *,
         key: str | bytes | None = None,
         headers: Mapping[str, str | bytes] | None = None,
     ) -> None:
         """Add an event to an external topic, as another program would. `published` leaves it out."""
-    def published(self, topic: Topic[_E], *, timeout_s: float | timedelta = 30.0) -> list[_E]:
+    def published[E](self, topic: Topic[E], *, timeout_s: float | timedelta = 30.0) -> list[E]:
         """Return the events that the app has published to a topic, oldest first."""
     def add(self, *, zone: str = "", queues: str = "") -> Node:
         """Start one more node and return it. The parameters are the node settings of the same names."""

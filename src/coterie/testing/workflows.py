@@ -1,12 +1,10 @@
 """Tests a workflow by repeating its run with a crash at each write. Sleeps take no time."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from typing import Any, NoReturn, TypeVar, TypeVarTuple
+from typing import Any, NoReturn
 
 import msgspec
 
@@ -33,17 +31,12 @@ from coterie.errors import Conflict, CoterieError, InvalidArgument
 
 from .cluster import Cluster
 
-__all__ = ["run_workflow"]
-
-R = TypeVar("R")
-Ts = TypeVarTuple("Ts")
-
 _ID = "trial"
 _FOREVER_S = 90 * 366 * 86400.0
 """A wait that is longer than this is treated as having no timeout."""
 
 
-async def run_workflow(
+async def run_workflow[*Ts, R](
     app: App,
     workflow: Callable[[*Ts], Awaitable[R]],
     *args: *Ts,

@@ -1,7 +1,5 @@
 """The block that lets a node or a client connection commit transactions across several databases."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Iterable, Mapping
@@ -24,8 +22,6 @@ from coterie._ops.doctor.diagnosis import Facts
 from coterie.errors import CoterieError, InvalidConfiguration, Unsupported
 
 from .coordinator import Coordinator, variable_of
-
-__all__ = ["TwoPhaseBlock", "Urls"]
 
 _IN_DOUBT_S = 60.0
 """The doctor reports a transaction that is still unfinished after this many seconds."""

@@ -1,7 +1,5 @@
 """The SQL transactions (branches) that one attempt of a Coterie transaction opens in other databases."""
 
-from __future__ import annotations
-
 from coterie._core.effects.steps import Step
 from coterie._core.maps.draft import Draft
 from coterie._core.ports.context import current
@@ -9,8 +7,6 @@ from coterie._core.ports.participant import Branch, SqlConnection
 from coterie.errors import InvalidArgument
 
 from .coordinator import Coordinator
-
-__all__ = ["Branches"]
 
 
 class Branches:

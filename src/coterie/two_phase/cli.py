@@ -1,9 +1,6 @@
 """`coterie data in-doubt`: the transactions over several databases that have not ended everywhere."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 import msgspec
 
@@ -12,15 +9,10 @@ from coterie._ops.cli.output import OutputRow, echo, pick, print_json, print_row
 
 from .coordinator import Coordinator, GlobalTransaction
 
-__all__ = ["GROUPS", "forget", "list_transactions"]
-
-
-T = TypeVar("T")
-
 GROUPS = {"data in-doubt": "Show the transactions over several databases that are still in doubt."}
 
 
-def _run(program: CliProgram, body: Callable[[Coordinator], Awaitable[T]]) -> T:
+def _run[T](program: CliProgram, body: Callable[[Coordinator], Awaitable[T]]) -> T:
     return program.run(lambda runtime: body(runtime.bindings[Coordinator]))
 
 
@@ -44,7 +36,9 @@ def list_transactions(program: CliProgram) -> None:
         others = [{"database": database, "name": name} for database, name in unknown]
         print_json({"transactions": transactions, "unknown": others})
         return
-    print_rows(map(_row, records, records.values()), "" if unknown else "No transactions are in doubt.")
+    print_rows(
+        map(_row, records, records.values(), strict=True), "" if unknown else "No transactions are in doubt."
+    )
     for database, name in unknown:
         echo(
             f"{database}: this cluster has no record of the prepared transaction {name}. If no other "

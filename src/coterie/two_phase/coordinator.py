@@ -16,8 +16,6 @@ coordinator, and then rolls back. The record exists as long as a database may st
 The protocol is skipped if the only database with writes also holds the Store: see `HostingStore`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Mapping
@@ -49,8 +47,6 @@ from coterie.errors import (
     Unavailable,
     outcome_of,
 )
-
-__all__ = ["Coordinator", "GlobalTransaction", "prefix_of", "variable_of"]
 
 _log = logging.getLogger("coterie.state")
 

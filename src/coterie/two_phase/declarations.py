@@ -1,7 +1,5 @@
 """Declares an external database that can take part in the app's transactions."""
 
-from __future__ import annotations
-
 from coterie import App, Transaction
 from coterie._core.kernel.declarations import checked_name
 from coterie._core.ports.participant import SqlConnection
@@ -9,8 +7,6 @@ from coterie._core.ports.participant import SqlConnection
 from .block import TwoPhaseBlock, Urls
 from .branches import Branches
 from .coordinator import variable_of
-
-__all__ = ["Database"]
 
 
 class Database:

@@ -1,7 +1,5 @@
 """Rules apply to the inputs of a batch."""
 
-from __future__ import annotations
-
 import pytest
 from virtual import FaultyCluster, virtual
 

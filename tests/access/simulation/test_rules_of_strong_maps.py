@@ -1,7 +1,5 @@
 """Rules apply to each way of using a strong map."""
 
-from __future__ import annotations
-
 import pytest
 from core.maps.test_strong_maps import keys, virtual
 from payload_codecs import Encrypting

@@ -3,8 +3,6 @@
 Its model first calls the tool `refund`, and then answers with that tool's result.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Agents with a real MCP server, and examples/support_agent.py in a browser and in the simulator."""
 
-from __future__ import annotations
-
 import os
 import socket
 import sqlite3

@@ -1,7 +1,5 @@
 """All adapters, through the providers' own client libraries, against a local server."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from functools import partial

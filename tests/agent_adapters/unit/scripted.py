@@ -1,7 +1,5 @@
 """The same scripted agent on each framework. Each turn of its script says a text, and calls some tools."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Unchanged agents of each framework, in workflows."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections import Counter

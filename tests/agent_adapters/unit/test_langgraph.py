@@ -1,7 +1,5 @@
 """LangGraph's graphs in workflows, and the features that only LangChain's agents have."""
 
-from __future__ import annotations
-
 import operator
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """pydantic-ai's own suite for durable engines."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from typing import Any

@@ -3,8 +3,6 @@
 The tests start their own worker. The variable SHARD, such as "2/8", chooses a part of them.
 """
 
-from __future__ import annotations
-
 import os
 from functools import partial
 

@@ -1,7 +1,5 @@
 """The query of the guide to autoscaling counts all work that needs a worker, also while none is running."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from pathlib import Path

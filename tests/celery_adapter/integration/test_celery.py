@@ -1,7 +1,5 @@
 """A Celery project without Django. These tests share one real worker with the prefork pool."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from typing import Any

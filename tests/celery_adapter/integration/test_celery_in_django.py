@@ -1,7 +1,5 @@
 """The project in django_site/, which has changed two settings. Each test starts processes of its own."""
 
-from __future__ import annotations
-
 import os
 import socket
 import sqlite3

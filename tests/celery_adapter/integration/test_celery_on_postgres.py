@@ -3,8 +3,6 @@
 A message skips the outbox only if it cannot have been sent before.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager

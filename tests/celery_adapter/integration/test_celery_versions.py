@@ -1,7 +1,5 @@
 """Repeats this folder's tests with the oldest and the newest Celery. scripts/install.sh installs them."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """How Celery's workers start, stop and die. Each test has an engine and workers of its own."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """Celery's integration tests of tasks, the canvas and `inspect`. scripts/install.sh downloads them."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

@@ -1,7 +1,5 @@
 """An incident in Django's admin, played in Chromium on the project in django_site/."""
 
-from __future__ import annotations
-
 import re
 import socket
 from collections.abc import Iterator

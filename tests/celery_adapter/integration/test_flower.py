@@ -1,7 +1,5 @@
 """The real Flower, in a real browser, monitors and controls a worker with which it shares only PostgreSQL."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

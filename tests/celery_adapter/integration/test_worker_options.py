@@ -1,7 +1,5 @@
 """A worker's node follows `-c` and `-Q`, and operators see which workers there are."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Starts Celery's real workers for celery_shop.py. The test's own process is their client."""
 
-from __future__ import annotations
-
 import importlib
 import os
 import signal

@@ -1,7 +1,5 @@
 """What a node refuses of a Celery app, and what a sender does."""
 
-from __future__ import annotations
-
 from typing import Any
 from unittest.mock import patch
 

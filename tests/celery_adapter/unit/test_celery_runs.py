@@ -1,7 +1,5 @@
 """What operators see of a Celery task."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """The transactions that a Celery task calls commit once, although the task has no journal."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

@@ -3,8 +3,6 @@
 The leases here last an hour, so only evidence can move a run.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """The view that a node has of the members, from the batches of a watch."""
 
-from __future__ import annotations
-
 import msgspec
 from hypothesis import given
 from hypothesis import strategies as st

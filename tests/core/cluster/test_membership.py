@@ -1,7 +1,5 @@
 """Joining, staying, being forgotten and coming back, on the memory store."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from typing import Any

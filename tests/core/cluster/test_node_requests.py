@@ -1,7 +1,5 @@
 """What nodes ask each other on their own behalf."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

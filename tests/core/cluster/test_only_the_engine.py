@@ -1,7 +1,5 @@
 """Nodes and callers that share only the engine notice each other's work without waiting for a poll."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import time

@@ -1,7 +1,5 @@
 """With default settings, runs move after 30 s of silence, and an outage of the engine does not count."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 

@@ -1,7 +1,5 @@
 """Code that holds the GIL for seconds does not cost its node its work."""
 
-from __future__ import annotations
-
 import asyncio
 import runpy
 import sys

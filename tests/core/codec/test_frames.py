@@ -1,7 +1,5 @@
 """The frame splitter: every cut of a stream gives the same frames, and bounds hold frame by frame."""
 
-from __future__ import annotations
-
 import pytest
 
 from coterie._core.codec.frames import PREFIX, FrameSplitter

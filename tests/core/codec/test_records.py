@@ -1,7 +1,5 @@
 """Records of Coterie's own that were written by somebody else are named, and no riddle."""
 
-from __future__ import annotations
-
 import pytest
 
 from coterie._core.codec import record_decoder

@@ -1,7 +1,5 @@
 """A `Literal` field identifies the class in a union, so data from another team may have unknown fields."""
 
-from __future__ import annotations
-
 import enum
 import json
 from dataclasses import dataclass

@@ -1,9 +1,7 @@
 """Fields that a type does not know are found, and no others."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
-from typing import Any, Generic, Literal, NamedTuple, TypedDict, TypeVar
+from typing import Any, Literal, NamedTuple, TypedDict
 
 import msgspec
 import pydantic
@@ -12,8 +10,6 @@ import pytest
 from coterie._core.codec import Codec, field_finder
 from coterie.errors import InvalidArgument
 
-T = TypeVar("T")
-
 
 @dataclass
 class Maker:
@@ -21,7 +17,7 @@ class Maker:
 
 
 @dataclass
-class Page(Generic[T]):
+class Page[T]:
     items: list[T] = field(default_factory=list)
 
 

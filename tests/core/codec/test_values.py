@@ -1,13 +1,11 @@
 """Codecs: bad data of any kind is an invalid argument, and unsupported types are refused at once."""
 
-from __future__ import annotations
-
 import enum
 import math
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import msgspec
 import pydantic
@@ -152,10 +150,7 @@ def test_a_collection_may_hold_an_enum_of_numbers() -> None:
         codec.validate([7])
 
 
-T = TypeVar("T")
-
-
-class Page(msgspec.Struct, Generic[T]):
+class Page[T](msgspec.Struct):
     items: list[T]
 
 

@@ -1,7 +1,5 @@
 """A version of a program keeps the fields that it does not know when it writes a value back."""
 
-from __future__ import annotations
-
 import dataclasses
 from dataclasses import dataclass, field
 from typing import Any, Literal, NamedTuple

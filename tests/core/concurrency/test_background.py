@@ -1,7 +1,5 @@
 """Background tasks run again when they fail, whatever the failure, and end when they are stopped."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable

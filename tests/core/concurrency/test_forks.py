@@ -1,7 +1,5 @@
 """A forked child keeps nothing of what its parent holds."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """Synchronous code can do what asynchronous code can."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

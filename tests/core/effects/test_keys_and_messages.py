@@ -1,7 +1,5 @@
 """A retry may come to other items, or in another order: keys, messages, and replays that must not stall."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import time

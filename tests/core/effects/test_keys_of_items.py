@@ -3,14 +3,12 @@
 The oracle is a bank that drops a charge whose key it has seen.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import closing
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, TypeAlias
+from typing import Any
 from uuid import uuid4
 
 import pytest
@@ -22,7 +20,7 @@ from coterie.errors import Cancelled, Parked
 
 pytestmark = pytest.mark.nightly
 
-Code: TypeAlias = Callable[[], Awaitable[None]]
+type Code = Callable[[], Awaitable[None]]
 
 app = App("keys")
 customers: list[str] = []

@@ -1,7 +1,5 @@
 """Code that people write without having read the rules, within an execution."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import Awaitable, Callable

@@ -3,8 +3,6 @@
 Most tests run a function as a step that fails once at its end, so that all of it is replayed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import time

@@ -1,7 +1,5 @@
 """What a second attempt finds: other orders, other holders, newer code, and things that have expired."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import itertools

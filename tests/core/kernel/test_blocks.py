@@ -1,7 +1,5 @@
 """A new block touches nothing else: here is one that counts words, declared, bound, running and drained."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Mapping
 from typing import Any

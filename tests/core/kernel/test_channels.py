@@ -1,7 +1,5 @@
 """Channels are closed when their address has left the cluster."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any, cast
 

@@ -1,7 +1,5 @@
 """One hook sees every operation, and whoever watches cannot harm it."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

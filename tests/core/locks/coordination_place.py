@@ -1,7 +1,5 @@
 """Nodes of one app on any Store. Each has a clock and a link to the Store that a test can tamper with."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import AsyncIterator, Awaitable, Callable

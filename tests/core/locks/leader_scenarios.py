@@ -13,8 +13,6 @@ What must hold, whatever happens:
 * when the faults are over there is a leader.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

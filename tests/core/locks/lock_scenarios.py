@@ -9,8 +9,6 @@ What must hold, whatever happens:
 * when the faults are over, everybody gets it again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

@@ -5,8 +5,6 @@ lock_worker.py ENGINE-URL lock      holds a lock
 lock_worker.py ENGINE-URL lead      is the elected leader
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 

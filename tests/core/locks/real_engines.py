@@ -1,7 +1,5 @@
 """The engines that coordination is tried on, each by the URL that a program would name."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path

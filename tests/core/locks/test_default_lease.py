@@ -1,7 +1,5 @@
 """By default a stall costs no lock, and a lock ends early only when its holder is certainly gone."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

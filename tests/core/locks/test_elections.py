@@ -1,7 +1,5 @@
 """Elections and `@app.leader`: one at a time, the next one when the last one goes, and nobody twice."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Who waits for whom, and who waits for ever."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

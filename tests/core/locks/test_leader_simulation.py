@@ -1,7 +1,5 @@
 """`@app.leader` and `app.election` in many universes: one leader per token, and soon."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

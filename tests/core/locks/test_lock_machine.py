@@ -1,7 +1,5 @@
 """The decision who holds a lock."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from hypothesis import given

@@ -1,7 +1,5 @@
 """Locks in many universes: exclusive by their fences, whatever happens; and mutants that are not."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Locks: one holder, in the order of asking, fenced, lost truthfully, and left behind by nobody."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from typing import Any

@@ -1,7 +1,5 @@
 """On every engine: who holds a lock or leads is stopped (SIGSTOP) past its lease, and then cannot write."""
 
-from __future__ import annotations
-
 import signal
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """What the unit tests say of locks and elections in memory holds on every engine."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from inspect import unwrap

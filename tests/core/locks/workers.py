@@ -1,7 +1,5 @@
 """Processes that increment a counter while they hold a lock or lead, as `lock_worker.py` does."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

@@ -1,7 +1,5 @@
 """Expiry and batches under faults, each with its oracle."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter

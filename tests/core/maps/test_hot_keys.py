@@ -1,7 +1,5 @@
 """Transactions that want the same keys: they share commits, take turns, and stay strictly serializable."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter

@@ -1,7 +1,5 @@
 """Expiry and batches without faults, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable

@@ -1,7 +1,5 @@
 """Runs the scenarios of strong maps."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

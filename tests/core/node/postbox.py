@@ -1,7 +1,5 @@
 """A small extension that uses each of the core's hooks. Transactions put letters into a postbox."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Annotated, ClassVar

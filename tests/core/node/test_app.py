@@ -1,7 +1,5 @@
 """What a program may declare, and what it is told when it may not."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """One program runs as several apps, each on its own engine, and one process uses them all."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

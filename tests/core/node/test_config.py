@@ -1,7 +1,5 @@
 """Settings: where they come from, which wins, and what is wrong with them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The default number of worker processes follows a container's CPU quota."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Engines by URL, and what an app needs of them."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

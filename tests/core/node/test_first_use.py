@@ -1,7 +1,5 @@
 """In a process without a node, awaited handles share one connection, from any event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import subprocess

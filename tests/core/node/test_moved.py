@@ -1,7 +1,5 @@
 """Imported data goes on with greater versions, and with all that a store promises."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Imported records keep their offsets and times, whatever offsets the engine gives them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from random import Random
 from typing import Any

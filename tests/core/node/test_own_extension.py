@@ -1,7 +1,5 @@
 """An extension from outside the package adds routes, pending work and messages to the nodes of an app."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 from coterie._core.ports import Consistency, Durability, SharingScope
 
 

@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 import pytest
 
 from coterie._core.ports import Durability, LogGuarantees, SharingScope

@@ -1,7 +1,5 @@
 """A value that breaks the rule in its annotation is refused with its name, and with what is allowed."""
 
-from __future__ import annotations
-
 import math
 from typing import Annotated, Any, Literal
 

@@ -1,7 +1,5 @@
 """Tasks that run in worker processes."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import signal

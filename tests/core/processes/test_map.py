@@ -1,7 +1,5 @@
 """`Task.map` in real worker processes: an input that crashes or hangs its worker fails alone."""
 
-from __future__ import annotations
-
 import operator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A worker process really ends, and its end harms nothing else."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """The body of a workflow is ordinary asyncio: tasks, timeouts, locks and queues work, and survive crashes."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

@@ -1,7 +1,5 @@
 """Random asyncio bodies whose node dies at every record. Each replay must show what the body saw before."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from contextlib import suppress

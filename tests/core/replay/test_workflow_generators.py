@@ -1,7 +1,5 @@
 """The cleanup of an async generator is not lost if the body leaves it early."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 from collections.abc import AsyncGenerator, AsyncIterator
@@ -36,7 +34,7 @@ async def undo(what: str) -> None:
     effects.append(f"undo {what}")
 
 
-async def pages() -> AsyncGenerator[int, None]:
+async def pages() -> AsyncGenerator[int]:
     try:
         yield 1
         yield 2

@@ -1,7 +1,5 @@
 """Mistakes that could strand a run, end its node, or go unnoticed. Each one parks the run, and says why."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import sys

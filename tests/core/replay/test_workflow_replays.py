@@ -1,7 +1,5 @@
 """Recorded runs are played against other code, which is told what it may not change."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """A body that leaves the memory of its node is unwound quietly, however its cleanup is written."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine
@@ -80,7 +78,7 @@ async def branches() -> None:
         await gather(drive(), sleep(RENTAL_S))
 
 
-async def trips(*rentals: str) -> AsyncGenerator[int, None]:
+async def trips(*rentals: str) -> AsyncGenerator[int]:
     async with AsyncExitStack() as stack:
         for what in rentals:
             await stack.enter_async_context(rented(what))
@@ -155,7 +153,7 @@ async def test_an_unloaded_body_cleans_up_once_when_its_run_is_cancelled(helper:
     assert (effects, caught) == (["key", "car"], [])
 
 
-async def slow_to_close() -> AsyncGenerator[None, None]:
+async def slow_to_close() -> AsyncGenerator[None]:
     try:
         yield
     finally:

@@ -1,7 +1,5 @@
 """Nodes in this process, on a real engine. Unlike those of a `Cluster`, each has its own connections."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager

@@ -1,7 +1,5 @@
 """On PostgreSQL, a caller that waits for one run makes only that run log its changes."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 

@@ -4,8 +4,6 @@ Histories run concurrently and compete for queues. Each waits for its run to com
 that its outcome does not depend on timing.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from functools import partial

@@ -1,7 +1,5 @@
 """An action must not touch more than the operator has asked for."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

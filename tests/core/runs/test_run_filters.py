@@ -1,7 +1,5 @@
 """Generated filters select the same runs on each storage as a plain model does."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from dataclasses import dataclass

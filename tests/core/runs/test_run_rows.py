@@ -1,7 +1,5 @@
 """Runs as rows of PostgreSQL: the view `runs`, corrupt rows, and copies from and to another engine."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from datetime import timedelta

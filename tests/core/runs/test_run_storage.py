@@ -1,7 +1,5 @@
 """The conformance suite of `RunStorage`. For claims, see `worker/test_claims.py`."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Mapping
 

@@ -1,7 +1,5 @@
 """The state machine of a run, under arbitrary sequences of transitions, and as users see it."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A run's output: what a reader has after the retractions is what the successful attempts have written."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import AsyncIterator, Iterable

@@ -1,7 +1,5 @@
 """Values of runs: large ones have pieces of their own, and encrypted ones say nothing to others."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

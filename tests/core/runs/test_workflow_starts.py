@@ -1,7 +1,5 @@
 """Starts and signals: with options, in transactions, together, repeated, and never lost in silence."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

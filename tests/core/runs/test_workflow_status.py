@@ -1,7 +1,5 @@
 """The timeout of a whole run, and what a program sees of its runs."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Runs that begin anew, show what they do, can only go forward, or begin with the steps of another."""
 
-from __future__ import annotations
-
 import asyncio
 from datetime import datetime, timedelta
 

@@ -1,7 +1,5 @@
 """A schedule in words: they are right, and tell schedules apart."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

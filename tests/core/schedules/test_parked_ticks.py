@@ -1,7 +1,5 @@
 """A tick that gives up half done waits for a person. Any other leaves nothing behind."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Which tick is next, and what becomes of those that nobody ran: the decisions, without I/O."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

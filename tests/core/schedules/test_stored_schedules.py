@@ -1,7 +1,5 @@
 """Schedules that code adds at run time."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from datetime import datetime

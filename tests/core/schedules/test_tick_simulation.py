@@ -1,7 +1,5 @@
 """Every tick has its effect exactly once, while nodes are killed between ticks, at ticks and within runs."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter

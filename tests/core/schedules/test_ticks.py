@@ -1,7 +1,5 @@
 """Each tick of a schedule runs once in the cluster, and its policy says what becomes of the others."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import pairwise
 from typing import Any

@@ -1,7 +1,5 @@
 """Schedules on a real PostgreSQL, while nodes are killed."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

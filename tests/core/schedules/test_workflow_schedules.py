@@ -1,7 +1,5 @@
 """Workflows on a schedule: one run for each tick, also for past ones, and none while that is paused."""
 
-from __future__ import annotations
-
 import asyncio
 from datetime import UTC, datetime, timedelta
 

@@ -5,8 +5,6 @@ library will do, if its driver sends the text of each statement: psycopg2, PyMyS
 prepared statements.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

@@ -1,7 +1,5 @@
 """An empty database of each kind for each test; on PostgreSQL, an empty schema."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Runs MariaDB for a test."""
 
-from __future__ import annotations
-
 import subprocess
 import time
 from collections.abc import Iterator

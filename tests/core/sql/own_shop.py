@@ -1,7 +1,5 @@
 """A shop with a table of its own, written once for synchronous and asynchronous engines."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import AsyncIterator, Callable

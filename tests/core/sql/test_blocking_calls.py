@@ -1,7 +1,5 @@
 """Plain code calls a `@db.transaction` function. `tests/system/unit/once` crosses this with every place."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """If the application's database is also the engine, a start inserts the run itself."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import AsyncIterator

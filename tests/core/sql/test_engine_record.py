@@ -1,7 +1,5 @@
 """Only one engine drains the outbox of a database."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """The books of examples/fastapi_shop.py balance, whenever its nodes die or freeze."""
 
-from __future__ import annotations
-
 import asyncio
 import importlib.util
 import sys

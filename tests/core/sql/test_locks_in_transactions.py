@@ -1,7 +1,5 @@
 """An exclusive lock inside a transaction would end before the commit, so it is refused."""
 
-from __future__ import annotations
-
 import pytest
 import sqlalchemy as sa
 from core.sql.own_shop import Shop, sell

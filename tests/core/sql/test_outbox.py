@@ -1,7 +1,5 @@
 """Starts and signals happen once if their transaction commits, and only then."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter

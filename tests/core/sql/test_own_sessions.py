@@ -1,7 +1,5 @@
 """A transaction runs in a session of the application's factory, and still commits all or nothing."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

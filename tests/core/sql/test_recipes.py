@@ -1,7 +1,5 @@
 """The guides' recipes that need PostgreSQL or another library. The code comes from the guides' pages."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from contextvars import ContextVar

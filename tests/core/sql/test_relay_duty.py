@@ -1,7 +1,5 @@
 """The outbox is relayed without an election, whatever happens to the relaying node."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The application's database fails over, and its old server closes nothing."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import threading

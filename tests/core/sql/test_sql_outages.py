@@ -1,7 +1,5 @@
 """The database goes away, a node idles in a transaction, and the relay is told of rows by another process."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """SQL steps share the application's pool: they open few connections, and wait while it is exhausted."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from contextlib import ExitStack, suppress

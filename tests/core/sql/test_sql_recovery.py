@@ -1,7 +1,5 @@
 """A retry repeats no committed SQL transaction, and `db.start` can debounce."""
 
-from __future__ import annotations
-
 import pytest
 import sqlalchemy as sa
 from core.sql.own_shop import Shop, sell

@@ -1,7 +1,5 @@
 """A step on the team's own tables commits once, and one that has failed never commits."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager

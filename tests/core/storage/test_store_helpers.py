@@ -1,7 +1,5 @@
 """What the blocks share for their work with the Store: leases, repeats after a conflict, reads."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from typing import Any

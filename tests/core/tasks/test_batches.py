@@ -1,7 +1,5 @@
 """`Task.map`: each input has exactly one outcome, whatever happens to nodes and to its sender."""
 
-from __future__ import annotations
-
 import asyncio
 import operator
 from collections import Counter

@@ -1,7 +1,5 @@
 """The application's context passes from a start to every attempt, and no further."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import threading

@@ -1,7 +1,5 @@
 """The same holds for a task however it is started and wherever it runs."""
 
-from __future__ import annotations
-
 import asyncio
 import decimal
 import importlib.util

@@ -1,7 +1,5 @@
 """Setting one field of an object of options changes no other."""
 
-from __future__ import annotations
-
 import pytest
 from virtual import virtual
 

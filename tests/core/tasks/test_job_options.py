@@ -1,7 +1,5 @@
 """What job queues are expected to have: uniqueness, limits, renamed tasks, retention, and at most once."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

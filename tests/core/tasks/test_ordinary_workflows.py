@@ -1,7 +1,5 @@
 """In a workflow, errors, children, sleeps, logs and threads behave as a Python programmer expects."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

@@ -1,7 +1,5 @@
 """A bug in a late step parks a run that has received a signal: `retry` continues it, `cancel` undoes it."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections import Counter

@@ -1,7 +1,5 @@
 """`retry` continues a run where it stopped. The oracle is a list of what the outside world has seen."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter

@@ -1,7 +1,5 @@
 """`app.runs(...)`: actions on many runs, who may take them, and what a run says about its attempts."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections import Counter

@@ -1,7 +1,5 @@
 """`Cluster.started`: how a test asserts that a task was started."""
 
-from __future__ import annotations
-
 from coterie import App
 from coterie.testing import Cluster
 

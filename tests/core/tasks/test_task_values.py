@@ -1,7 +1,5 @@
 """Arguments and results of tasks arrive as they were sent, or are refused."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from datetime import datetime

@@ -1,7 +1,5 @@
 """What people do in the tests of their own programs: mocks, and Starlette's client."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 from unittest.mock import AsyncMock, MagicMock, Mock, patch

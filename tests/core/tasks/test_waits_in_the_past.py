@@ -1,7 +1,5 @@
 """A wait that was computed to lie in the past counts as zero. Timeouts of runs and steps must be positive."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

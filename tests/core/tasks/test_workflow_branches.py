@@ -1,7 +1,5 @@
 """Branches of a body, and what a cancel does to them: `gather`, `first`, `finally`, and diverged runs."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import suppress

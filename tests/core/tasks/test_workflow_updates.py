@@ -1,7 +1,5 @@
 """Signals that a run answers, and progress that a step reads back."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 

@@ -1,7 +1,5 @@
 """Workflows on a cluster: results, retries, sleeps, undoing, and what happens to mistakes in a body."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

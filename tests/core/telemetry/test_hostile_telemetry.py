@@ -1,7 +1,5 @@
 """What a caller puts into an error must not stall the node or fail other calls."""
 
-from __future__ import annotations
-
 import pytest
 
 from coterie._core.telemetry import logs

@@ -1,7 +1,5 @@
 """What the log handler writes, and what it does when lines repeat or its sink blocks."""
 
-from __future__ import annotations
-
 import io
 import json
 import logging

@@ -1,7 +1,5 @@
 """What a node remembers, and its limits."""
 
-from __future__ import annotations
-
 import gc
 import tracemalloc
 

@@ -3,8 +3,6 @@
 `sql/commit_faults.py` cannot find these commits: the engine prepares its statements, and sends only values.
 """
 
-from __future__ import annotations
-
 import asyncio
 import struct
 from collections.abc import AsyncIterator, Awaitable, Callable

@@ -1,7 +1,5 @@
 """How a universe looks at the runs of its workflows: as an operator does."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 

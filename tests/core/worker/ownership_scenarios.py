@@ -3,8 +3,6 @@
 All times are virtual. Each scenario raises `AssertionError` or `TimeoutError` if its promise is broken.
 """
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import socket

@@ -7,8 +7,6 @@ and each run has written down how full it was when it came. Whatever happens to 
 * every run has its turn, also if it was cancelled or its node has died.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from typing import Any

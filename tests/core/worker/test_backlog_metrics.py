@@ -1,7 +1,5 @@
 """Every node reports the backlog of the whole app, and only one of them counts it."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest.mock import patch
 

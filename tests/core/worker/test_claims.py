@@ -1,7 +1,5 @@
 """The conformance suite of claims: a queue means the same, whether a node or the database chooses runs."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from typing import Any

@@ -1,7 +1,5 @@
 """A node that was told to stop has not died, so its shutdown does not count against its runs."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 

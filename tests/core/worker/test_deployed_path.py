@@ -3,8 +3,6 @@
 For claims and the limits of queues, see `test_claims.py`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """One run with steps, a timer, a signal, a child and a cancel meets a fault at each of its commits."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """A failed run leaves a log line and a traceback, and the app's hooks hear of it."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

@@ -1,7 +1,5 @@
 """Crashes, freezes and lost responses at the statements with which a node claims and writes rows of runs."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -3,8 +3,6 @@
 The oracle is what the tasks themselves record.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import defaultdict

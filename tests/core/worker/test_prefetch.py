@@ -1,7 +1,5 @@
 """A node takes only the workflows that it can begin soon, and leaves the rest to other nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections import Counter

@@ -1,7 +1,5 @@
 """An operator pauses queues, and changes their limits, while nodes run or before any has started."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """The queues of a node share its threads, whatever the order of their declaration."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

@@ -1,7 +1,5 @@
 """A stopping node finishes its tasks and steps, unless `drain_s` is set, and says what it waits for."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 

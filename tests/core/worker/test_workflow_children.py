@@ -1,7 +1,5 @@
 """What a step is called with, and steps that are runs of their own."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Corner cases in which a run could do or undo too much, too little, or the wrong thing."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

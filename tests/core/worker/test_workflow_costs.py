@@ -1,7 +1,5 @@
 """What a run costs: its commits, and how often its body is replayed."""
 
-from __future__ import annotations
-
 import asyncio
 from datetime import UTC, datetime, timedelta
 

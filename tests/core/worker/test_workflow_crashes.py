@@ -1,7 +1,5 @@
 """Whatever write of a run its node dies at, the run ends the same, and each effect happens once."""
 
-from __future__ import annotations
-
 import pytest
 from safeguards import without
 from virtual import virtual

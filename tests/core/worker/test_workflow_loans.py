@@ -1,7 +1,5 @@
 """A run that waits for another in its queue lends it its place."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Queues: never more runs at once than there are places, also when nodes die, and every run has its turn."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from typing import Any

@@ -1,7 +1,5 @@
 """Workflows complete or are undone, each effect once, under every fault; and mutants."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

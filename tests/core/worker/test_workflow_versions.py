@@ -1,7 +1,5 @@
 """A run of a later version is left to the nodes of that version if it has something that this one lacks."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 from typing import Any

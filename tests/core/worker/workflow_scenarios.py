@@ -9,8 +9,6 @@ shows what happened, how often and in which order. Whatever happens to the nodes
 * the bank, which is no part of the Store, keeps the money of exactly those trips that have succeeded.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from contextlib import suppress

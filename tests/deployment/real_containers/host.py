@@ -1,7 +1,5 @@
 """A host with real Docker and Kubernetes, which leaves nothing on this machine. `daemons.sh` says how."""
 
-from __future__ import annotations
-
 import os
 import socket
 import subprocess

@@ -1,7 +1,5 @@
 """Builds the images of `deploy/`, on stand-ins for their base images. No image is pulled."""
 
-from __future__ import annotations
-
 import ast
 import os
 import shutil

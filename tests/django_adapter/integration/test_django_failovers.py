@@ -1,7 +1,5 @@
 """A Django project's node meets failovers in which the old server closes nothing."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

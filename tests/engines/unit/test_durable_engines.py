@@ -1,7 +1,5 @@
 """The error for an engine that is not durable enough names the installed ones that are."""
 
-from __future__ import annotations
-
 from coterie._core.engines import engines_that_outlive
 from coterie._core.ports import Durability
 

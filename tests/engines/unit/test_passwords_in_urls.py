@@ -1,7 +1,5 @@
 """The errors about the URLs of the other engines show no password."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

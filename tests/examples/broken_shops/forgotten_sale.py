@@ -1,7 +1,5 @@
 """The shop loses every tenth sale after it gave the receipt."""
 
-from __future__ import annotations
-
 import shop
 from shop import Order, app, release, step_key
 

@@ -1,7 +1,5 @@
 """The shop without a transaction: what is read may have changed when it is written."""
 
-from __future__ import annotations
-
 import shop
 from shop import Order, SoldOut, app, sales, stock
 

@@ -1,7 +1,5 @@
 """The shop announces every tenth order twice, and so ships it twice."""
 
-from __future__ import annotations
-
 import shop
 from shop import Order, app, paid
 

@@ -1,7 +1,5 @@
 """The shop takes each order for a new one, and some answers get lost: a repeated order sells twice."""
 
-from __future__ import annotations
-
 import shop
 from shop import Order, SoldOut, app, sales, stock
 

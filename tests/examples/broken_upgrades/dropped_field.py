@@ -1,7 +1,5 @@
 """A new field, `price`. The old version puts entries that it has not read, so the price is lost."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 
 from coterie import App

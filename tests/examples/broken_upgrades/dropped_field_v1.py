@@ -1,7 +1,5 @@
 """The old version of `dropped_field`: it puts whole entries, and never reads them."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from coterie import App

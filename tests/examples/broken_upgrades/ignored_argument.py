@@ -3,8 +3,6 @@
 As a parameter, or as a field of a dataclass, it would be refused by old nodes.
 """
 
-from __future__ import annotations
-
 from coterie import App
 from coterie.services import client, service
 from coterie.testing import Simulation

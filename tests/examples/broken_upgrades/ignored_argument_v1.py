@@ -1,7 +1,5 @@
 """The old version of `ignored_argument`: it knows no `dry_run`."""
 
-from __future__ import annotations
-
 from coterie import App
 from coterie.services import client, service
 from coterie.testing import Simulation

@@ -1,7 +1,5 @@
 """Two steps of an idempotent method in another order: a call that an old node has begun is never finished."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 

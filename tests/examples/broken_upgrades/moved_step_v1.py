@@ -1,7 +1,5 @@
 """The old version of `moved_step`: first the account, then the total."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 

@@ -1,7 +1,5 @@
 """A new member of an enum, written in the release that adds it: scans of the old version leave it out."""
 
-from __future__ import annotations
-
 from enum import Enum
 
 from coterie import App

@@ -1,7 +1,5 @@
 """The old version of `new_member`: it knows only books."""
 
-from __future__ import annotations
-
 from enum import Enum
 
 from coterie import App

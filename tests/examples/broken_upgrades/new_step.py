@@ -1,7 +1,5 @@
 """A new step before the others of a workflow: the runs of the old version cannot go on."""
 
-from __future__ import annotations
-
 import random
 
 from coterie import App, CoterieError, Transaction, receive, sleep, step

@@ -1,7 +1,5 @@
 """`price` has become `price_in_cents`, in one step: callers of the old version find no node that has it."""
 
-from __future__ import annotations
-
 from coterie import App, CoterieError
 from coterie.services import client, service
 from coterie.testing import Simulation

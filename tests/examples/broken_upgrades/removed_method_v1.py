@@ -1,7 +1,5 @@
 """The old version of `removed_method`: its callers need `Prices.price`."""
 
-from __future__ import annotations
-
 from coterie import App
 from coterie.errors import NotFound
 from coterie.services import client, service

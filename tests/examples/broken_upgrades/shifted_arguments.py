@@ -3,8 +3,6 @@
 As parameters, or as fields of a dataclass, both would arrive by their names.
 """
 
-from __future__ import annotations
-
 from coterie import App
 from coterie.services import client, service
 from coterie.testing import Simulation

@@ -1,7 +1,5 @@
 """The old version of `shifted_arguments`: the amounts are the price alone."""
 
-from __future__ import annotations
-
 from coterie import App
 from coterie.services import client, service
 from coterie.testing import Simulation

@@ -1,7 +1,5 @@
 """A bank whose calls have got a tip. What nodes of one version have begun, the other ones finish."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from dataclasses import dataclass, replace

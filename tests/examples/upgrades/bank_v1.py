@@ -1,7 +1,5 @@
 """The old version of `bank`: idempotent calls, transactions and a schedule, ended in the middle."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from dataclasses import dataclass, replace

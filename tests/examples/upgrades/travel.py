@@ -1,7 +1,5 @@
 """Trips that a workflow books. Its new version stands beside the old one, which has runs under way."""
 
-from __future__ import annotations
-
 import random
 
 from coterie import App, CoterieError, Transaction, receive, sleep, step

@@ -1,7 +1,5 @@
 """The old version of `travel`: a trip has no car."""
 
-from __future__ import annotations
-
 import random
 
 from coterie import App, CoterieError, Transaction, receive, sleep, step

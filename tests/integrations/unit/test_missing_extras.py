@@ -1,7 +1,5 @@
 """An integration whose library is not installed says what to install."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """Ends the servers that the tests of this folder have shared."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,14 +1,11 @@
 """The engines under test: every server that the laboratory can start, and what needs a fixture of its own."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from itertools import count
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import TypeVar
 
 from lab.conformance import LogFixture, StoreFixture, WireFixture, log_fixture, store_fixture
 from lab.servers.registry import DRIVERS
@@ -22,7 +19,6 @@ from coterie._core.system import SystemClock, SystemEntropy
 from coterie.peers.tcp import TcpWire
 from coterie.testing.memory.network import MemoryNetwork
 
-T = TypeVar("T")
 StoreFactory = Callable[[Path], AbstractAsyncContextManager[StoreFixture]]
 LogFactory = Callable[[Path], AbstractAsyncContextManager[LogFixture]]
 WireFactory = Callable[[Path], AbstractAsyncContextManager[WireFixture]]
@@ -186,7 +182,7 @@ async def system_entropy(_directory: Path) -> AsyncIterator[Entropy]:
     yield SystemEntropy()
 
 
-def each_server(factory: Callable[[Callable[[Path], str]], T], port: type) -> dict[str, T]:
+def each_server[T](factory: Callable[[Callable[[Path], str]], T], port: type) -> dict[str, T]:
     """Return a factory for each server of the laboratory whose engine offers the port."""
     return {
         server: factory(lambda _directory, server=server: server_url(server))

@@ -3,8 +3,6 @@
 With these, the checks of several clients and of reopening run without a server, also on broken stores.
 """
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass, field
 from typing import Any

@@ -1,7 +1,5 @@
 """An engine goes on when what its background tasks wait for is cancelled, or fails as a bug would."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from pathlib import Path

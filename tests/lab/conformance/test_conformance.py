@@ -1,7 +1,5 @@
 """Every engine keeps every promise of its ports."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Any

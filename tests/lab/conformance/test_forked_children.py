@@ -1,7 +1,5 @@
 """A forked child cannot harm the connections of its node to the servers, whatever it does to its sockets."""
 
-from __future__ import annotations
-
 import os
 import socket
 from contextlib import suppress

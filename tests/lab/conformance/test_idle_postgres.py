@@ -3,8 +3,6 @@
 Where `idle_poll_s` is an hour, only a hint can bring news before the test is ended.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, aclosing

@@ -1,7 +1,5 @@
 """The suites pass on correct stand-ins, and a named check catches each broken store."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any

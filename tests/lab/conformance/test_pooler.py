@@ -1,7 +1,5 @@
 """The engine detects a pooler, which may not keep prepared statements."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Engines on servers report how full their queues are."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """The runner of the suites, and the suites as a document."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """The lab's table of drivers agrees with Coterie's engines."""
 
-from __future__ import annotations
-
 from lab.servers.registry import DRIVERS
 
 from coterie._core.engines import all_engines, find_engine

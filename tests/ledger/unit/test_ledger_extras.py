@@ -1,7 +1,5 @@
 """A ledger, or an account on Ethereum, says which extra to install."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """An app with one of everything that an operator can look at, and a client for the console's API."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Who gets into the console, who does not, and what is logged."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

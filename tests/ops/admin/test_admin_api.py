@@ -1,7 +1,5 @@
 """The console's queries and actions, over HTTP, on a running node."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from contextlib import suppress

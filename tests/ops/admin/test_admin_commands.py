@@ -1,7 +1,5 @@
 """Each query and action of the console has its command, and the command that a preview shows is right."""
 
-from __future__ import annotations
-
 import shlex
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """What the console must not expose by accident."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

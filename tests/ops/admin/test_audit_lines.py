@@ -1,7 +1,5 @@
 """A command that acts logs one line, and never to standard output."""
 
-from __future__ import annotations
-
 import json
 import logging
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What the console's API adds to the operations on runs: counts, permissions, audit lines, sharing."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

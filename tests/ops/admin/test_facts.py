@@ -1,7 +1,5 @@
 """`coterie status` shows nodes whose answer it does not understand."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """What the operator's tools say and do about runs that have failed or are stuck."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import AsyncGenerator
@@ -205,7 +203,7 @@ async def test_a_bulk_retry_skips_a_run_that_has_failed_again_meanwhile(cluster:
             with suppress(CoterieError):
                 await run.result()
 
-    async def find_after_each_failure(_storage: Any, wanted: Filter) -> AsyncGenerator[list[RunRecord], None]:
+    async def find_after_each_failure(_storage: Any, wanted: Filter) -> AsyncGenerator[list[RunRecord]]:
         await wait_for_failures()
         async for page in find(wanted, 1):
             yield page

@@ -1,7 +1,5 @@
 """A retry of a child says what happens to its parent."""
 
-from __future__ import annotations
-
 import pytest
 
 from coterie import App, Retry, step

@@ -1,7 +1,5 @@
 """The forms for starts and signals follow the declared types."""
 
-from __future__ import annotations
-
 import enum
 from dataclasses import dataclass
 from datetime import date

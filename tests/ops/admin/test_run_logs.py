@@ -1,7 +1,5 @@
 """Each log line of a run names it, and a setting links the run to the platform that stores the lines."""
 
-from __future__ import annotations
-
 import io
 import json
 import logging

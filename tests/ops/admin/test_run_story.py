@@ -1,7 +1,5 @@
 """`runs show` tells what each step got, returned and raised, and displays no secret."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math

@@ -1,7 +1,5 @@
 """What operators see of many runs at once: queues, counts, attempts, durations, arguments and errors."""
 
-from __future__ import annotations
-
 import asyncio
 from datetime import date
 from decimal import Decimal

@@ -1,7 +1,5 @@
 """Under `--reload`, `breakpoint()` gets the terminal, and the node still stops with its parent."""
 
-from __future__ import annotations
-
 import os
 import pty
 import subprocess

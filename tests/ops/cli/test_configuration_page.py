@@ -1,7 +1,5 @@
 """docs/reference/configuration.md says what the code does; its table is made by docs/generate.py."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 from pathlib import Path

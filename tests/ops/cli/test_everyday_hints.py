@@ -1,7 +1,5 @@
 """Common slips of the first week get a hint that says what to write instead."""
 
-from __future__ import annotations
-
 import logging
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """An operator works through an incident on the command line, by pasting the commands that it suggests."""
 
-from __future__ import annotations
-
 import asyncio
 import shlex
 import signal

@@ -1,7 +1,5 @@
 """`coterie locks` beside a process that holds and waits: what is shown, what is named, what is taken away."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

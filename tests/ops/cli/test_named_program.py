@@ -1,7 +1,5 @@
 """The program is named once and then left out, and no command acts on another one than was meant."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Tables and colour, as a terminal gets them."""
 
-from __future__ import annotations
-
 import os
 import pty
 import re

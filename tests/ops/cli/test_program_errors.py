@@ -1,7 +1,5 @@
 """A program's error is shown with its own frames only."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """`coterie runs`, without a node: what it shows of runs, and what becomes of them later."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """`coterie runs start` starts a task or a workflow by name, and can wait for its result."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

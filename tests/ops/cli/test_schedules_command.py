@@ -1,7 +1,5 @@
 """`coterie schedules` beside a node and after it has gone: what is due, what runs, what became of it."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

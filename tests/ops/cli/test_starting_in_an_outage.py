@@ -1,7 +1,5 @@
 """A node that starts during an outage waits, and obeys SIGTERM. A wrong setting still fails at once."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

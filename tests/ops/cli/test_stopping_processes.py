@@ -1,7 +1,5 @@
 """Real processes obey SIGTERM from their first moment, wait for their tasks, and stop at a second signal."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """When a node that died is started again, and what its parent makes of its output."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """The timeline of a run: when each step began, how long it took, and how it ended."""
 
-from __future__ import annotations
-
 import click
 import pytest
 

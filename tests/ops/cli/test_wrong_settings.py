@@ -1,7 +1,5 @@
 """An unknown or misplaced setting gets a clear message, wherever it is given."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Writes the TypeScript types of the admin API, against which `make check` checks the console's scripts."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

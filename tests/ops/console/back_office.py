@@ -1,7 +1,5 @@
 """A program that has only tasks: some fail, some succeed at the third attempt, and imports pile up."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

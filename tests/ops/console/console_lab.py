@@ -1,7 +1,5 @@
 """Chromium, and `troubled_shop.py` in processes of its own."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

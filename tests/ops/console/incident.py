@@ -1,7 +1,5 @@
 """Of ten invoices, seven fail until the file `mended` exists, two fail in other ways, and one is sent."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A document pipeline with an approval and a bug. Running this file leaves runs in every state."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import sys

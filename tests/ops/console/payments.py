@@ -1,7 +1,5 @@
 """Of 300 charges, 249 meet an outage and 12 are declined, with one class of error. Nobody serves `gpu`."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Takes the pictures of the console for the README and the docs: `make screenshots`."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 from tempfile import TemporaryDirectory

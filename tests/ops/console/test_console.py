@@ -1,7 +1,5 @@
 """The console in Chromium, against three real nodes. The app, not the page, says whether an action worked."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

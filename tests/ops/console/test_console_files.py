@@ -1,7 +1,5 @@
 """The console's files reach users as they are."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from zipfile import ZipFile

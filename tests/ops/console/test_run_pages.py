@@ -1,7 +1,5 @@
 """The list of runs, the page of a run and the forms, in Chromium, on the pipeline in `papers.py`."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Iterator

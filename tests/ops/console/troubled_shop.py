@@ -1,7 +1,5 @@
 """A shop with something for every view of the console. Orders for "cup" get stuck until they are repaired."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import sys

@@ -4,8 +4,6 @@ Certificates, transactions in doubt and dropped log lines are provoked next to t
 in test_enrollment.py, test_two_phase_processes.py and test_process_logs.py.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shlex
 import time

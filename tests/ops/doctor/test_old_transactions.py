@@ -1,7 +1,5 @@
 """The doctor names a transaction or a replica that holds back PostgreSQL's vacuum."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 

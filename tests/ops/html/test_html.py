@@ -1,7 +1,5 @@
 """What is put into a page comes out as text, and a page runs nothing but its own style and script."""
 
-from __future__ import annotations
-
 import re
 from base64 import b64encode
 from hashlib import sha256

@@ -1,7 +1,5 @@
 """The gateway of an app that has only a task and a map: health, metrics, the console, and who may do what."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """What a node advertises, and how callers find it."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 

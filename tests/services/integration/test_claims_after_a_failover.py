@@ -1,7 +1,5 @@
 """A failover loses the reply of an idempotent call, but keeps the claim on its key."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from uuid import uuid4

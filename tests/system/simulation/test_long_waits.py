@@ -1,7 +1,5 @@
 """A wait that uses no attempt shows on its run, in the doctor and in a metric, and the run has a way out."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress

@@ -1,7 +1,5 @@
 """Paths and numpy's scalars are values: in runs and maps, in digests, in schemas, and between versions."""
 
-from __future__ import annotations
-
 import math
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """`Retry` selects errors and can last for days, and an option without effect is reported."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections import Counter

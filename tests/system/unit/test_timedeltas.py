@@ -1,7 +1,5 @@
 """Each kind of entry point converts a `timedelta` to its seconds. `tests/tidy` checks the annotations."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import weakref

@@ -1,7 +1,5 @@
 """Libraries on two hosts: each scenario is a server written with plain asyncio and its unmodified client."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 import struct
@@ -98,7 +96,7 @@ async def serve_redis() -> None:
         try:
             while True:
                 writer.write(answer(await read(reader)))
-        except (asyncio.IncompleteReadError, ConnectionError):
+        except asyncio.IncompleteReadError, ConnectionError:
             writer.close()
 
     await (await asyncio.start_server(serve, port=6379)).serve_forever()
@@ -169,7 +167,7 @@ async def serve_postgres(tls: ssl.SSLContext | None) -> None:
     async def handle(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:
             await serve(reader, writer)
-        except (asyncio.IncompleteReadError, ConnectionError):
+        except asyncio.IncompleteReadError, ConnectionError:
             writer.close()
 
     await (await asyncio.start_server(handle, port=5432)).serve_forever()

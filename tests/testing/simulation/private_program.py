@@ -1,7 +1,5 @@
 """A program with a global variable, for the test that each host has its own."""
 
-from __future__ import annotations
-
 import asyncio
 
 visits: list[str] = []

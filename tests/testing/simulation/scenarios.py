@@ -1,7 +1,5 @@
 """Scenarios that the tests of universes run, by name, in processes of their own."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random
@@ -44,7 +42,7 @@ async def increment(acknowledged: list[int]) -> None:
                 if int(await reader.readline()) == value + 1:
                     acknowledged.append(value + 1)
                 writer.close()
-        except (OSError, TimeoutError, ValueError):
+        except OSError, TimeoutError, ValueError:
             await asyncio.sleep(0.2)
         await asyncio.sleep(0.5)
 
@@ -127,7 +125,7 @@ async def noisy(world: World) -> None:
                     writer.write(b"%d\n" % random.getrandbits(20))
                     await reader.readline()
                     writer.close()
-            except (OSError, TimeoutError):
+            except OSError, TimeoutError:
                 pass
 
     async def client() -> None:

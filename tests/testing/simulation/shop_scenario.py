@@ -1,7 +1,5 @@
 """The example shop on three simulated nodes, under faults: the books must balance."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from contextlib import suppress
@@ -31,7 +29,7 @@ async def buy(shop: Any, buyer: int, orders: int) -> int:
                 assert receipt == f"receipt-{order.id}"
                 sold += 1
                 break
-            except (SoldOut, Declined):
+            except SoldOut, Declined:
                 break
             except CoterieError:
                 await asyncio.sleep(0.5 + random.random())

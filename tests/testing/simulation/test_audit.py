@@ -1,7 +1,5 @@
 """The audit of determinism: many universes twice, out of different interpreters, with equal traces."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

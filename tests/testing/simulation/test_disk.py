@@ -2,8 +2,6 @@
 
 # ruff: noqa: PTH123, PTH208, PTH211, SIM115 - every way to ask for a file is tried, the old ones as well
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import json

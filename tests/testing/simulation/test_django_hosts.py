@@ -1,7 +1,5 @@
 """Django projects run in the simulator as they are, with one Django for all hosts."""
 
-from __future__ import annotations
-
 import os
 import re
 import socket

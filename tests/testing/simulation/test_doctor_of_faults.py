@@ -1,7 +1,5 @@
 """For each fault that the lab injects, the doctor names the cause and no more."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress

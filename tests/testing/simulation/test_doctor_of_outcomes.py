@@ -1,7 +1,5 @@
 """The doctor judges by what becomes of calls, runs and events, and forgets what is over."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import time

@@ -1,7 +1,5 @@
 """With fakeredis installed, the simulator finds a race between two commands of redis-py."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Faults that overlap: each ends by itself, and leaves nothing behind."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Callable

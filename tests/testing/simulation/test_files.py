@@ -2,8 +2,6 @@
 
 # ruff: noqa: PTH103, PTH105, PTH116, PTH121, PTH123, PTH207, PTH208 - every way to ask for a file is tried, the old ones as well
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import fcntl

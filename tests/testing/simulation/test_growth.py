@@ -1,7 +1,5 @@
 """An idle node asks for next to nothing, and no node pays for the work of all others. Times are virtual."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import time

@@ -1,7 +1,5 @@
 """Nodes that share a name, and nodes that shut down, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import socket

@@ -1,7 +1,5 @@
 """Unmodified libraries work inside of the simulation, and do the same in every run."""
 
-from __future__ import annotations
-
 from importlib import import_module
 from pathlib import Path
 

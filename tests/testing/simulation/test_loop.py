@@ -1,7 +1,5 @@
 """The virtual loop: asyncio's semantics, virtual time, scopes, and the same order in every run."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 from collections.abc import Callable, Coroutine

@@ -1,7 +1,5 @@
 """Nodes that join and leave: by hand, and as faults."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import socket

@@ -1,7 +1,5 @@
 """Each host has its own copy of every module of a program, and finds it in every way."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Generator
@@ -36,7 +34,6 @@ async def main(name):
     "many_files/state.py": "seen = []",
     "many_files/late.py": "from . import state\nseen = list(state.seen)",
     "many_files/model.py": """
-from __future__ import annotations
 from dataclasses import dataclass
 
 @dataclass

@@ -1,7 +1,5 @@
 """What the network does to packets: latency, loss, bandwidth, cuts in every shape, resets, names."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import socket
@@ -58,7 +56,7 @@ async def round_trip(name: str = "b", timeout_s: float = 5.0) -> bool:
             answered = await reader.readexactly(1) == b"x"
             writer.close()
             return answered
-    except (OSError, TimeoutError):
+    except OSError, TimeoutError:
         return False
 
 

@@ -3,14 +3,11 @@
 All four have one policy for failure, so there is one row.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
 from functools import partial
-from typing import TypeAlias
 
 import pytest
 from virtual import simulate
@@ -24,7 +21,7 @@ from coterie.testing import Cluster
 
 pytestmark = pytest.mark.nightly
 
-Function: TypeAlias = Callable[[], Awaitable[object]]
+type Function = Callable[[], Awaitable[object]]
 
 NO_LIMIT = 20
 """The count stops when so many nodes have died."""

@@ -1,7 +1,5 @@
 """The same bodies on real sockets and on simulated ones: what passes on one passes on the other."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

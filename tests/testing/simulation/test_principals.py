@@ -1,7 +1,5 @@
 """Principals stay apart under faults: through retries, failovers, and runs that other nodes take over."""
 
-from __future__ import annotations
-
 import random
 import subprocess
 import sys

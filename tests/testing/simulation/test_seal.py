@@ -1,7 +1,5 @@
 """Nothing in a simulation reaches a real server, and an attempt is reported with its line."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import importlib

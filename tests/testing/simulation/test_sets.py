@@ -1,7 +1,5 @@
 """Each process has its own order of sets, wherever real processes have."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Shrinking, on universes that are made up: which faults and which noise it takes is known."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -3,8 +3,6 @@
 Its commits take 48 keys and 380 KB, its values have up to 256 KiB, and its watches may yield only snapshots.
 """
 
-from __future__ import annotations
-
 import asyncio
 import operator
 import random

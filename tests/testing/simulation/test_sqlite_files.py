@@ -1,7 +1,5 @@
 """Hosts share SQLite files that are not the real ones, and wait for their locks in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 import sys

@@ -1,7 +1,5 @@
 """The stand-in keeps the contracts of the ports inside of a simulation, unless it is told to be weak."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress

@@ -1,7 +1,5 @@
 """Signals, threads' work, refusals and hangs: what a program asks of the system stays within its universe."""
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import gc

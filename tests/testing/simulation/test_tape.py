@@ -1,7 +1,5 @@
 """The tape: repeatable by label, editable without failing, calm where nothing is said."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

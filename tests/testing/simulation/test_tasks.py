@@ -1,9 +1,6 @@
 """However a task is made, it belongs to the process that made it."""
 
-from __future__ import annotations
-
 import asyncio
-import sys
 from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any
@@ -27,10 +24,8 @@ def by_the_eager_factory(work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
 
 
 WAYS: dict[str, Start] = {"create_task": asyncio.create_task, "Task": by_the_class}
-if sys.version_info >= (3, 12):
-    WAYS |= {"eager Task": partial(by_the_class, eager_start=True), "eager factory": by_the_eager_factory}
-if sys.version_info >= (3, 14):
-    WAYS["eager create_task"] = partial(asyncio.create_task, eager_start=True)
+WAYS |= {"eager Task": partial(by_the_class, eager_start=True), "eager factory": by_the_eager_factory}
+WAYS["eager create_task"] = partial(asyncio.create_task, eager_start=True)
 
 
 @pytest.mark.parametrize("start", WAYS.values(), ids=WAYS)

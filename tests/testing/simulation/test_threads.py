@@ -1,7 +1,5 @@
 """Threads take turns: they repeat with their seed, block on sockets, and pause and die with their process."""
 
-from __future__ import annotations
-
 import asyncio
 import queue
 import random

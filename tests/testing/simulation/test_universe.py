@@ -1,7 +1,5 @@
 """Universes: judged, isolated, repeatable in other processes, and made small when they fail."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any

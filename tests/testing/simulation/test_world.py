@@ -1,7 +1,5 @@
 """What can be done to hosts: start, end, kill, crash, restart, pause, and what a host sees of itself."""
 
-from __future__ import annotations
-
 import asyncio
 import datetime as dt
 import gc

@@ -1,7 +1,5 @@
 """No timer fires early, or much too late, because one clock is wrong. All times are virtual."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from datetime import datetime

@@ -183,7 +183,7 @@ def runs() -> None:
 def state() -> None:
     assert_type(stock.sync.get("tea"), int | None)
     assert_type(stock.sync.update("tea", lambda count: count + 1, default=0), int)
-    assert_type(stock.sync.scan(), Generator[Item[int], None, None])
+    assert_type(stock.sync.scan(), Generator[Item[int]])
     assert_type(loose.sync.get_many(["tea"]), dict[str, dict[str, Any]])
     assert_type(likes.sync.get("tea"), PNCounter)
     assert_type(sell.sync("tea"), int)

@@ -7,8 +7,6 @@ A commit that got no response may still be applied at any later time. `Claim.set
 that the Store rejects any commit that is still in flight.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 
@@ -16,8 +14,6 @@ from msgspec.structs import replace
 
 from ..errors import Conflict, LeaseLost
 from ..ports.store import Check, Commit, Fence, Put, Store, version_of
-
-__all__ = ["Claim", "Lost"]
 
 
 class Lost(Exception):

@@ -1,7 +1,5 @@
 """The cluster-wide clock, which lets one node set a timer and another node fire it."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from contextlib import suppress
@@ -14,8 +12,6 @@ from ..ports.engine import HasClock
 from ..ports.guarantees import SharingScope
 from .members import Member, members_of
 from .node_requests import NodeRequest
-
-__all__ = ["ClusterClock"]
 
 _TIME = NodeRequest[None, float]("time")
 _VOTERS = 5
@@ -116,7 +112,7 @@ class ClusterClock:
             # An earlier reading is better than a slow one. Without any, wait as long as a commit would.
             async with asyncio.timeout(_REQUEST_TIMEOUT_S if self.agreed else None):
                 time = await engine.server_time()
-        except (CoterieError, TimeoutError):
+        except CoterieError, TimeoutError:
             self._valid_until = began + _RETRY_S
             return
         ended = self._local.boottime()

@@ -5,8 +5,6 @@ file of its own, and does not share that of the node. Processes that are no node
 thread may stay inside a lock after its node has stopped.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Self
 
@@ -14,8 +12,6 @@ from ..errors import CoterieError
 from ..kernel.runtime import Runtime
 from ..ports.engine import HasLifelines, Lifeline
 from ..ports.store import Commit, Put, Store
-
-__all__ = ["LeaseLifeline"]
 
 
 class LeaseLifeline:

@@ -1,13 +1,9 @@
 """A lease in the Store, and the calculation of how long its holder may rely on it."""
 
-from __future__ import annotations
-
 from typing import Self
 
 from ..ports.clock import Clock
 from ..ports.store import Store
-
-__all__ = ["QUEUE_FENCE", "StoreLease"]
 
 QUEUE_FENCE = "queue:"
 """The name of a lock's fence starts with this, followed by the key prefix of the lock's wait queue.

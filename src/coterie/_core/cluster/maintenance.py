@@ -5,16 +5,12 @@ owners, which each node derives from its view of the cluster without sending any
 briefly, so a maintenance job must be safe to run twice.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Hashable, Sequence
 
 from ..kernel.runtime import Runtime
 from .membership import Member, MemberEvent, MembershipBlock, MemberState
-
-__all__ = ["MaintenanceJob"]
 
 _OWNERS = 3
 """With three owners, one remains if one dies or hangs while another is being restarted."""

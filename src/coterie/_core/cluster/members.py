@@ -1,10 +1,8 @@
 """The records of the cluster's members, and the view that a node builds from them. No I/O."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Iterable
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -15,21 +13,6 @@ from ..ports.store import Change, ChangeBatch, Store
 from ..storage.reading import read_all
 from ..storage.versions import release_of
 from ..version import PREVIOUS_RELEASE, __version__
-
-__all__ = [
-    "Announcement",
-    "EventKind",
-    "ExternalWorker",
-    "Member",
-    "MemberEvent",
-    "MemberState",
-    "MemberView",
-    "check_releases",
-    "members_of",
-    "read_members",
-]
-
-T = TypeVar("T")
 
 
 class MemberState(enum.StrEnum):
@@ -114,7 +97,7 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
         return self.worker is not None and queue in self.worker.queues
 
 
-class Announcement(Generic[T]):
+class Announcement[T]:
     """A value that a block publishes in its node's member record, where all other nodes can read it.
 
     `default` is used for nodes that announce no value, or a value that this version cannot decode.
@@ -133,7 +116,7 @@ class Announcement(Generic[T]):
         """Return the value that `member` has announced."""
         try:
             return msgspec.convert(member.announced[self._name], self._type)
-        except (KeyError, msgspec.ValidationError):
+        except KeyError, msgspec.ValidationError:
             return self._default
 
 
@@ -207,5 +190,5 @@ def _read(change: Change) -> Member | None:
     """Decode a member record. Return None if the member has left or its record cannot be decoded."""
     try:
         return None if change.value is None else _decode(change.value)
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except msgspec.DecodeError, UnicodeDecodeError:
         return None

@@ -3,14 +3,12 @@
 A request travels through the engine (see `inbox.py`), unless both sides are peers that can reach each other.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import Generic, TypeVar, cast, get_args
+from typing import cast, get_args
 
 import msgspec
 
@@ -20,19 +18,6 @@ from ..kernel.runtime import Runtime
 from ..kernel.settings.addresses import is_loopback
 from ..ports.wire import Channel, Failure, Wire
 from .members import Member, MemberState, members_of
-
-__all__ = [
-    "PEER_SETTINGS_HINT",
-    "PING",
-    "TIMEOUT_S",
-    "NodeRequest",
-    "NodeResponses",
-    "is_on_foreign_loopback",
-    "is_reachable_peer",
-]
-
-Q = TypeVar("Q")
-A = TypeVar("A")
 
 TIMEOUT_S: ContextVar[float] = ContextVar("coterie.node_requests.timeout_s", default=2.0)
 """The default timeout of `ask_all`. The console lowers it, because it repeats its requests frequently."""
@@ -46,7 +31,7 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 @dataclass(frozen=True)
-class NodeResponses(Generic[A]):
+class NodeResponses[A]:
     """The results of sending a request to several nodes, in the order in which the nodes were listed."""
 
     answered: dict[Member, A]
@@ -59,7 +44,7 @@ class NodeResponses(Generic[A]):
         return [member.name for member in self.failed]
 
 
-class NodeRequest(Generic[Q, A]):
+class NodeRequest[Q, A]:
     """A kind of request between nodes, with a body of type `Q` and a response of type `A`.
 
     For example: `PING = NodeRequest[None, str]("ping")`.

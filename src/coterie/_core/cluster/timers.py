@@ -5,15 +5,11 @@ fires the timer by deleting the key, in the same commit as the timer's effect. S
 fired twice, no matter which node dies.
 """
 
-from __future__ import annotations
-
 import math
 from typing import NamedTuple
 
 from ..ports.store import Entry, Store
 from .clock import ClusterClock
-
-__all__ = ["Due", "Timers", "timer_key"]
 
 
 def timer_key(prefix: str, due: float, subject: str) -> str:

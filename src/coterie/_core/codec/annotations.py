@@ -1,45 +1,25 @@
-"""Reads the signatures and annotations of user code in the same way on every Python version."""
-
-from __future__ import annotations
+"""Reads the signatures and annotations of user code."""
 
 import inspect
-import sys
+from annotationlib import Format, get_annotations
 from collections.abc import Callable, Mapping
 from functools import partial
 from types import SimpleNamespace
-from typing import Any, TypeVar, get_args, get_origin, get_type_hints
+from typing import Any, TypeAliasType, TypeVar, get_args, get_origin, get_type_hints
 
 from ..errors import InvalidConfiguration
 
-__all__ = ["set_annotations", "signature_of", "type_of", "unaliased", "with_types"]
-
-_VALUE_FORMAT = 1
-"""`annotationlib.Format.VALUE`."""
-_LENIENTLY: dict[str, Any] = {}
-_annotations_of: Callable[[Callable[..., object]], dict[str, object]] = inspect.get_annotations
-if sys.version_info >= (3, 14):
-    from annotationlib import Format, get_annotations
-
-    _LENIENTLY["annotation_format"] = Format.FORWARDREF
-    _annotations_of = partial(get_annotations, format=Format.FORWARDREF)
-
 
 def signature_of(function: Callable[..., object], *, follow_wrapped: bool = True) -> inspect.Signature:
-    """Return the signature of `function`, even if its annotations refer to undefined names.
-
-    Since Python 3.14 such annotations need no quotes, and `inspect.signature` raises `NameError` for them.
-    """
-    return inspect.signature(function, follow_wrapped=follow_wrapped, **_LENIENTLY)
+    """Return the signature of `function`, even if its annotations refer to undefined names."""
+    return inspect.signature(function, follow_wrapped=follow_wrapped, annotation_format=Format.FORWARDREF)
 
 
 def set_annotations(callable_object: object, annotations: dict[str, Any]) -> None:
-    """Annotate an object that acts as a function, so that `functools.wraps` passes the annotations on.
-
-    Since Python 3.14, `wraps` copies `__annotate__` instead of `__annotations__`.
-    """
+    """Annotate an object that acts as a function, so that `functools.wraps` passes the annotations on."""
 
     def annotate(wanted_format: int, /) -> dict[str, Any]:
-        if wanted_format != _VALUE_FORMAT:
+        if wanted_format != Format.VALUE:
             raise NotImplementedError  # Then `annotationlib` derives that format from the values.
         return annotations
 
@@ -58,7 +38,7 @@ def type_of(function: Callable[..., object], name: str) -> Any:
     # A callable object: its own annotations describe its fields, not its parameters.
     if not hasattr(function, "__qualname__"):
         function = type(function).__call__
-    annotations = _annotations_of(function)
+    annotations = get_annotations(function, format=Format.FORWARDREF)
     if name not in annotations or getattr(function, "__no_type_check__", False):
         return Any
     names = getattr(inspect.unwrap(function), "__globals__", {})
@@ -78,8 +58,7 @@ def type_of(function: Callable[..., object], name: str) -> Any:
 def unaliased(tp: Any) -> Any:
     """Resolve an alias that was made by a `type` statement. Return any other `tp` unchanged."""
     alias = get_origin(tp) or tp
-    # Compare by name: the class comes from `typing` (Python 3.12 and later) or from `typing_extensions`.
-    if type(alias).__name__ != "TypeAliasType":
+    if not isinstance(alias, TypeAliasType):
         return tp
     typevars = dict(zip(alias.__type_params__, get_args(tp), strict=False))
     return unaliased(with_types(alias.__value__, typevars))

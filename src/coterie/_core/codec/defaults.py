@@ -5,8 +5,6 @@ it decoded from data without those fields, because such an instance falls back o
 Pydantic writes all fields.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Collection, Iterable
 from contextlib import suppress
@@ -18,8 +16,6 @@ import msgspec
 from msgspec import inspect
 
 from .descriptions import described, fields_of, parts
-
-__all__ = ["PLAIN", "field_values", "may_omit", "with_explicit_defaults"]
 
 PLAIN = frozenset({int, str, bool, float, bytes, type(None)})
 

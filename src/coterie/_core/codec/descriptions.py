@@ -1,7 +1,5 @@
 """Type introspection: msgspec's descriptions of types, extended with the fields of pydantic models."""
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import sys
@@ -18,25 +16,6 @@ from .annotations import unaliased, with_types
 if TYPE_CHECKING:
     from pydantic import AliasPath, BaseModel
 
-__all__ = [
-    "LISTS",
-    "TYPE_KEY",
-    "UNSET_KEY",
-    "Choice",
-    "ChoiceType",
-    "Portable",
-    "decodable",
-    "described",
-    "fields_of",
-    "fingerprint",
-    "hashed_types",
-    "is_model",
-    "names_in_data",
-    "nests_freely",
-    "parts",
-    "portable_type",
-    "type_info",
-]
 
 TYPE_KEY = "$type"
 """The key that names the class of an object in a union of dataclasses or models."""
@@ -320,6 +299,6 @@ def described(tp: Any) -> inspect.Type | None:
     """Return msgspec's description of a type, or None if msgspec cannot describe it."""
     try:
         return type_info(tp)
-    except (TypeError, NameError):  # For instance a union of models, which msgspec cannot tell apart.
+    except TypeError, NameError:  # For instance a union of models, which msgspec cannot tell apart.
         types = tuple(info for part in get_args(tp) if (info := described(part)) is not None)
         return inspect.UnionType(types) if types else None

@@ -3,13 +3,9 @@
 No library is imported here. An application that has such a value has already imported its library.
 """
 
-from __future__ import annotations
-
 import sys
 from pathlib import PurePath
 from typing import Any
-
-__all__ = ["ORM_HINT", "is_orm_class", "scalar_type", "to_scalar", "without_numpy"]
 
 ORM_HINT = "instead of an ORM object, pass or return its primary key"
 

@@ -1,13 +1,9 @@
 """Length-prefixed frames: a 32-bit big-endian length, then that many bytes. Pure: bytes in, frames out."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from struct import Struct
 
 from ..errors import ProtocolError
-
-__all__ = ["PREFIX", "FrameSplitter"]
 
 PREFIX = Struct(">I")
 _unpack = PREFIX.unpack_from

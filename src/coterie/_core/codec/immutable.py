@@ -1,15 +1,11 @@
 """Detects immutable values, which can be shared without being copied."""
 
-from __future__ import annotations
-
 import enum
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from uuid import UUID
 
 import msgspec
-
-__all__ = ["is_immutable"]
 
 _ATOMS = frozenset({type(None), bool, int, float, str, bytes, datetime, date, time, timedelta, Decimal, UUID})
 

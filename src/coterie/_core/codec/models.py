@@ -4,8 +4,6 @@ All fields are written, because the reader may have different defaults. An extra
 were not set.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections import deque
 from collections.abc import Callable, Iterator
@@ -20,7 +18,6 @@ from .descriptions import UNSET_KEY, is_model
 if TYPE_CHECKING:
     from pydantic import BaseModel
 
-__all__ = ["dump_for_json", "dump_model", "load_model"]
 
 _ROOT_KEY = "__root__"
 """The key for the data of a model that is not dumped as a mapping, such as a `RootModel` of a list."""
@@ -111,9 +108,11 @@ def _with_bytes_of(as_json: Any, data: object) -> object:
     if not _has_bytes(data):
         return data
     if isinstance(data, dict) and isinstance(as_json, dict):
-        return dict(zip(data, map(_with_bytes_of, as_json.values(), data.values()), strict=True))
+        return dict(
+            zip(data, map(_with_bytes_of, as_json.values(), data.values(), strict=False), strict=True)
+        )
     if isinstance(data, _SEQUENCES) and isinstance(as_json, list):
-        return list(map(_with_bytes_of, as_json, data))
+        return list(map(_with_bytes_of, as_json, data, strict=False))
     return as_json
 
 

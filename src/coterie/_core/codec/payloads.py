@@ -1,12 +1,8 @@
 """The hook with which an application transforms its data, usually to encrypt it, before it is stored."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 from ..errors import CorruptData, InvalidConfiguration, Unavailable
-
-__all__ = ["PLAIN_PAYLOADS", "PayloadCodec", "PayloadHook", "UndecodablePayload"]
 
 _ENCODED = b"\xc1e"
 """The prefix of a payload that a `PayloadCodec` has encoded. No MessagePack or JSON value starts with it."""

@@ -1,20 +1,13 @@
 """Decoding of the small internal records that Coterie keeps in a Store."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
-from typing import TypeVar
 
 import msgspec
 
 from ..errors import CorruptData
 
-__all__ = ["record_decoder"]
 
-T = TypeVar("T")
-
-
-def record_decoder(kind: type[T], what: str) -> Callable[[bytes], T]:
+def record_decoder[T](kind: type[T], what: str) -> Callable[[bytes], T]:
     """Return a decoder for MessagePack records of type `kind`.
 
     The decoder raises `CorruptData` for invalid bytes, with a message about "the record of `what`".

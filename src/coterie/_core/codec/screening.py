@@ -5,8 +5,6 @@ the hashes of numbers, UUIDs and tuples are predictable, and a set of n members 
 steps to build (Crosby and Wallach, "Denial of Service via Algorithmic Complexity Attacks", 2003).
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable
 from contextlib import suppress
@@ -17,8 +15,6 @@ from uuid import UUID
 import msgspec
 
 from .descriptions import decodable, hashed_types
-
-__all__ = ["Screen", "shallow"]
 
 _Container = list[object] | dict[object, object]
 

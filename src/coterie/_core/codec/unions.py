@@ -5,8 +5,6 @@ name to each object. If the name is missing, as in handwritten JSON, a `Literal`
 object's fields must identify the class.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable, Collection
 from contextlib import suppress
@@ -21,8 +19,6 @@ from .defaults import with_explicit_defaults
 from .descriptions import TYPE_KEY, Choice, ChoiceType, described, fields_of, is_model, names_in_data, parts
 from .foreign import scalar_type
 from .unknown import field_finder
-
-__all__ = ["choose", "tagged", "tagged_classes"]
 
 
 def tagged_classes(info: inspect.Type) -> set[type]:

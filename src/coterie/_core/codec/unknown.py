@@ -1,10 +1,8 @@
 """Finds fields in data that the declared type does not have, and that decoding would silently ignore."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Iterable, Mapping, Set
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any
 
 from msgspec import inspect
 
@@ -13,9 +11,8 @@ from .descriptions import LISTS, TYPE_KEY, UNSET_KEY, described, is_model, names
 if TYPE_CHECKING:
     from pydantic import BaseModel
 
-__all__ = ["Find", "field_finder", "field_place"]
 
-Find: TypeAlias = Callable[[object], tuple[str, str] | None]
+Find = Callable[[object], tuple[str, str] | None]
 """A function that finds the first unknown field in data that was decoded without a type.
 
 It returns the path of the containing object in msgspec's notation, such as `.lines[0]`, and the field's name.

@@ -1,7 +1,5 @@
 """Lets two versions of an application share values when the later one has added fields with defaults."""
 
-from __future__ import annotations
-
 import dataclasses
 import hashlib
 import inspect
@@ -21,15 +19,6 @@ from .descriptions import UNSET_KEY, is_model, parts
 from .foreign import scalar_type, to_scalar
 from .unknown import Find, field_finder, field_place
 from .values import ENCODER, UNENCODABLE, UNREADABLE, Codec, encode_hook
-
-__all__ = [
-    "DIGEST_CHOOSER",
-    "UnknownFields",
-    "canonical",
-    "canonical_digest",
-    "fields_with_defaults",
-    "text_digest",
-]
 
 _NEAR = 8
 """How many neighbouring list elements are searched for the previous state of a changed element."""
@@ -114,7 +103,7 @@ class UnknownFields:
             if len(old) == len(known):
                 return self._merge_list(old, known, new)
             if len(old) > len(known) == len(new):  # The fields of an object that is encoded as an array.
-                return [*map(self._merge, old, known, new), *old[len(known) :]]
+                return [*map(self._merge, old, known, new, strict=False), *old[len(known) :]]
         return new
 
     def _merge_list(self, old: list[object], known: list[object], new: list[object]) -> list[object]:
@@ -192,7 +181,7 @@ def _covers(old: object, known: object) -> bool:
     if isinstance(old, dict) and isinstance(known, dict):
         return all(_covers(old[name], known[name]) for name in (known.keys() & old.keys()) - {UNSET_KEY})
     if isinstance(old, list) and isinstance(known, list):
-        return len(old) >= len(known) and all(map(_covers, old, known))
+        return len(old) >= len(known) and all(map(_covers, old, known, strict=False))
     return bool(old == known)
 
 
@@ -280,7 +269,7 @@ def _record_defaults(value: Any, names: dict[str, bool]) -> None:
         cls: Any = type(value)
         info = _described(cls)
         inside = field_values(value, (field.name for field in info.fields))
-        defaults = list(map(_is_default, info.fields, inside))
+        defaults = list(map(_is_default, info.fields, inside, strict=False))
         if getattr(info, "array_like", False):
             first = 0 if info.tag is None else 1
             found = [(field_place(first + at), all(defaults[at:])) for at in range(len(defaults))]

@@ -5,8 +5,6 @@ A deadline is an absolute time on the event loop's clock. It belongs to the curr
 so the clocks of different machines are never compared.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import timedelta
@@ -17,8 +15,6 @@ from ..ranges import in_seconds
 from .synchronous import has_loop
 from .synchronous.presence import detached_time, join_only_app
 from .threads import ProgramThreads
-
-__all__ = ["deadline", "remaining_s"]
 
 
 @contextmanager

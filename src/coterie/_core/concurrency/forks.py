@@ -5,26 +5,12 @@ the parent's ports stay bound and its connections stay open, even after the pare
 closes its copies. `patches.py` registers the hooks.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal
 import threading
 from collections.abc import Iterable
 from contextlib import suppress
-
-__all__ = [
-    "block_signals",
-    "close_in_child",
-    "keep_from_children",
-    "keep_signals_from_children",
-    "keep_transport_from_children",
-    "own_descriptor",
-    "reset_signals_in_child",
-    "return_to_children",
-    "unblock_signals",
-]
 
 _parent_only: set[int] = set()
 """The descriptors that children must close. This is global because a fork copies the whole process."""

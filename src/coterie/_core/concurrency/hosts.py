@@ -1,22 +1,15 @@
 """Connects to whichever of several hosts accepts, without waiting for a silent one."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
 from itertools import cycle
-from typing import Any, TypeVar
-
-__all__ = ["connect_to_any"]
-
-C = TypeVar("C")
-H = TypeVar("H")
+from typing import Any
 
 _NEXT_HOST_S = 0.5
 
 
-async def connect_to_any(
+async def connect_to_any[H, C](
     hosts: Sequence[H],
     connect: Callable[[H], Coroutine[Any, Any, C]],
     *,
@@ -61,6 +54,6 @@ async def connect_to_any(
     )
 
 
-def _close_if_opened(close: Callable[[C], object], attempt: asyncio.Task[C]) -> None:
+def _close_if_opened[C](close: Callable[[C], object], attempt: asyncio.Task[C]) -> None:
     if not attempt.cancelled() and attempt.exception() is None:
         close(attempt.result())

@@ -1,17 +1,11 @@
 """Chooses the event loop for a process that Coterie owns."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine
-from typing import Any, TypeVar
-
-__all__ = ["run_async"]
-
-T = TypeVar("T")
+from typing import Any
 
 
-def run_async(main: Coroutine[Any, Any, T]) -> T:
+def run_async[T](main: Coroutine[Any, Any, T]) -> T:
     """Run the coroutine `main` to completion, on uvloop if it is installed."""
     try:
         import uvloop

@@ -5,19 +5,13 @@ greenlets would seem to run on that loop. gevent's locks work across real thread
 default selector do not.
 """
 
-from __future__ import annotations
-
 import _thread
 import asyncio
 import selectors
 import sys
 import threading
 from collections.abc import Callable
-from typing import TypeVar, cast
-
-__all__ = ["is_under_gevent", "new_loop", "start_thread", "unpatched"]
-
-T = TypeVar("T")
+from typing import cast
 
 _POLL_S = 0.005
 
@@ -28,7 +22,7 @@ def is_under_gevent() -> bool:
     return monkey is not None and bool(monkey.is_module_patched("threading"))
 
 
-def unpatched(module: str, name: str, usual: T) -> T:
+def unpatched[T](module: str, name: str, usual: T) -> T:
     """Return `usual`, or under gevent, what that name in the standard library was before."""
     if is_under_gevent():
         return cast("T", sys.modules["gevent.monkey"].get_original(module, name))

@@ -4,8 +4,6 @@
 forks and for exit, which are at the end of the file.
 """
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import gc
@@ -15,25 +13,13 @@ from collections.abc import Callable
 from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from contextvars import Context
 from functools import cache, partial, wraps
-from typing import Any, TypeVar
+from typing import Any
 from weakref import WeakSet
 
 from ..ports.context import CURRENT
 from .forks import block_signals, close_in_child, reset_signals_in_child, unblock_signals
 from .synchronous.presence import disconnect_all, forget_all
 from .threads import ProgramThreads, executor_for, with_current_execution
-
-__all__ = [
-    "freeze_garbage_at_exit",
-    "patch_run_in_executor",
-    "patch_thread_pool_submit",
-    "replace_last_resort",
-    "run_in_forked_children",
-    "wrap_log_record_factory",
-    "wrap_task_factory",
-]
-
-T = TypeVar("T")
 
 _patched_loops: WeakSet[asyncio.AbstractEventLoop] = WeakSet()
 
@@ -44,7 +30,7 @@ def patch_thread_pool_submit() -> None:
     submit: Callable[..., Future[Any]] = ThreadPoolExecutor.submit
 
     @wraps(submit)
-    def submit_within(
+    def submit_within[T](
         pool: ThreadPoolExecutor, fn: Callable[..., T], /, *args: object, **kwargs: object
     ) -> Future[T]:
         call = CURRENT.get(None)
@@ -65,7 +51,7 @@ def patch_run_in_executor() -> None:
     _patched_loops.add(loop)
     run = loop.run_in_executor
 
-    def run_in_executor(
+    def run_in_executor[T](
         executor: Executor | None, func: Callable[..., T], *args: object
     ) -> asyncio.Future[T]:
         return run(executor_for(executor, func), func, *args)

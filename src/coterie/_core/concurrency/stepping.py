@@ -1,18 +1,12 @@
 """Applies a deadline to a coroutine, and avoids creating a timer if the coroutine never suspends."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine, Generator
 from types import coroutine
-from typing import Any, TypeVar
-
-__all__ = ["resume", "within"]
-
-T = TypeVar("T")
+from typing import Any
 
 
-async def within(
+async def within[T](
     work: Coroutine[Any, Any, T],
     until: float | None,
     late: Callable[[], Exception],
@@ -45,7 +39,7 @@ async def within(
 
 
 @coroutine
-def resume(work: Coroutine[Any, Any, T], awaited: object) -> Generator[object, object, T]:
+def resume[T](work: Coroutine[Any, Any, T], awaited: object) -> Generator[object, object, T]:
     """Continue the coroutine `work`, which was started with `send` and has yielded `awaited`."""
     while True:
         sent: object = None

@@ -6,15 +6,11 @@ the tasks. Each kind of work waits in its own `SlotQueue`, and the queues take t
 not delay the other kinds.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Protocol
 
 from .threads import SPARE_THREADS, ProgramThreads
-
-__all__ = ["SlotQueue", "ThreadSlots"]
 
 _SHARE_FOR_TASKS = 0.25
 

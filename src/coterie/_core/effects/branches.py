@@ -5,21 +5,14 @@ top-level code created. The name is the same in every attempt, no matter which t
 it to distinguish equal records, and to determine whether any branch can still ask for a record.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
-import sys
 from collections.abc import Callable, Coroutine
-from functools import partial
 from typing import Any
 from weakref import ref
 
 from ..concurrency.patches import wrap_task_factory
 from ..ports.context import CURRENT
-
-__all__ = ["TaskBranch", "TaskBranches", "install_task_factory"]
-
 
 _FRAMES = 8
 """How many frames up the stack to look for the `TaskGroup` that creates a task."""
@@ -139,23 +132,6 @@ def _has_tasks(group: asyncio.TaskGroup) -> bool:
     return bool(vars(group)["_tasks"])
 
 
-def _uncancel_parent(group: asyncio.TaskGroup, task: asyncio.Future[Any]) -> None:
-    """Undo the cancellation that a `TaskGroup` leaves behind before Python 3.13, if a task fails during exit.
-
-    The group wakes its parent task by cancelling it. Unless that is undone, the failure would look like a
-    request to stop. This function runs just before the group's own callback.
-    """
-
-    def after_the_group() -> None:
-        if state["_parent_cancel_requested"] and not state.setdefault("_taken_back", False):
-            state["_taken_back"] = True
-            state["_parent_task"].uncancel()
-
-    state = vars(group)
-    if state["_exiting"] and not state["_parent_cancel_requested"]:
-        task.get_loop().call_soon(after_the_group)
-
-
 class _TaskFactory:
     """Wraps the loop's previous task factory, and reports each new task to its creator's execution."""
 
@@ -173,11 +149,6 @@ class _TaskFactory:
             task = self._create(loop, _without_exit(coroutine), **options)
             task.add_done_callback(lambda _: coroutine.close())  # The task may be cancelled before it starts.
             here.execution.forked(task)
-        # This also applies inside `remember` or a transaction, where a task is not a branch.
-        if sys.version_info < (3, 13) and here is not None:
-            group = _creating_group()
-            if group is not None:
-                task.add_done_callback(partial(_uncancel_parent, group))
         return task
 
 

@@ -4,8 +4,6 @@ The journal's direct entries are the results of whole executions, such as the st
 a partition. The `Pages` of each execution are stored below its entry, after another slash.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Protocol
@@ -15,8 +13,6 @@ import msgspec
 from ..codec import PayloadHook, record_decoder
 from ..ports.store import ABSENT, Check, Commit, Fence, Put, Store
 from ..storage.reading import read_all
-
-__all__ = ["RAW", "Journal", "Owner", "PendingCommits", "SelfRecording", "StepRecord", "read_record"]
 
 RAW = b"\0"
 """The first byte of a result that is a slice of a larger value, so it cannot look like an encoded payload."""

@@ -4,28 +4,12 @@ They are retried without using up attempts. The exception is a call that has tim
 method may simply need longer, and would then be repeated without end.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 from ..codec import UndecodablePayload
 from ..concurrency.background import backoff_s
 from ..errors import DeadlineExceeded, LeaseLost, Outcome, Overloaded, TimedOut, Unavailable, outcome_of
-
-__all__ = [
-    "OUTAGES",
-    "is_cancelled",
-    "is_outage",
-    "is_panic",
-    "mark_call_timeout",
-    "outage_backoff_s",
-    "retry_during_outage",
-    "uses_an_attempt",
-]
-
-T = TypeVar("T")
 
 OUTAGES = (DeadlineExceeded, Overloaded, Unavailable)
 """The errors that mean "no response for now"."""
@@ -72,7 +56,7 @@ def outage_backoff_s(outages: int) -> float:
     return backoff_s(outages, first_s=0.025, longest_s=5.0)
 
 
-async def retry_during_outage(request: Callable[[], Awaitable[T]], random: Callable[[], float]) -> T:
+async def retry_during_outage[T](request: Callable[[], Awaitable[T]], random: Callable[[], float]) -> T:
     """Return the result of `request()`, retrying with backoff for as long as the engine is unavailable."""
     outages = 0
     while True:

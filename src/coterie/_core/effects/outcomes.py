@@ -1,7 +1,5 @@
 """Decides whether a failed call may have had an effect, and which error message its caller may see."""
 
-from __future__ import annotations
-
 import logging
 from traceback import walk_tb
 
@@ -10,13 +8,6 @@ from ..ports.context import Call
 from ..ports.wire import Failure
 from . import OUTAGES
 from .error_registry import MODULE_PREFIX, ErrorRegistry, is_confidential
-
-__all__ = [
-    "AUTO_RETRIED_STATUSES",
-    "came_through_a_handle",
-    "correct_outcome",
-    "withheld",
-]
 
 _log = logging.getLogger("coterie.gateway")
 

@@ -10,10 +10,7 @@ that the page is absent, and that `tries` is unchanged. Rewriting `tries` theref
 neither its commits nor those of its callees can be applied afterwards, however late they arrive.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
-from typing import TypeAlias
 
 import msgspec
 
@@ -26,9 +23,7 @@ from ..storage.versions import move_key
 from .journal import RAW, Journal, StepRecord, read_record
 from .records import Record, RecordKind, up_to_last_effect
 
-__all__ = ["EFFECT", "TRIES", "Pages", "Send", "Tries", "no_pages", "read_tries", "with_first_version"]
-
-Send: TypeAlias = Callable[[Commit], Awaitable[int]]
+type Send = Callable[[Commit], Awaitable[int]]
 """A function that applies a commit and returns its revision."""
 
 TRIES = "tries"

@@ -1,7 +1,5 @@
 """The operations that code requests inside an execution, and the records that are kept of them. No I/O."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Collection, Sequence
 
@@ -9,19 +7,6 @@ import msgspec
 
 from ..codec import UNENCODABLE, canonical_digest
 from ..ports.context import CURRENT
-
-__all__ = [
-    "FINAL_READS",
-    "REMEMBER",
-    "REPLY_TO",
-    "WRITES_OF",
-    "OperationId",
-    "Record",
-    "RecordKind",
-    "classes_in",
-    "digest_of",
-    "up_to_last_effect",
-]
 
 FINAL_READS = "the end of what was read"
 """The name of a marker record that makes all earlier reads final. A replay never asks for it."""

@@ -1,13 +1,11 @@
 """Implements `remember`, which records a value from outside Coterie so that a retry gets the same value."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from datetime import date, datetime
 from decimal import Decimal
-from typing import Any, TypeAlias, TypeVar, overload
+from typing import Any, overload
 from uuid import UUID
 
 import msgspec
@@ -21,11 +19,7 @@ from .raised import deserialize_error, serialize_error
 from .records import REMEMBER, OperationId, RecordKind, digest_of
 from .steps import OUTLIVED, RecordedStep, current_scope, keep_reads, recording, within_scope
 
-__all__ = ["Key", "digest_of_key", "remember"]
-
-T = TypeVar("T")
-
-Key: TypeAlias = str | int | UUID | tuple[str | int | UUID, ...]
+type Key = str | int | UUID | tuple[str | int | UUID, ...]
 """The types of key that can identify an item."""
 
 _KNOWN = {each.__name__: each for each in (date, datetime, Decimal, UUID)}
@@ -50,9 +44,9 @@ def digest_of_key(key: object, of: str) -> bytes:
 
 
 @overload
-async def remember(key: Key, function: Callable[[], Awaitable[T]], /) -> T: ...
+async def remember[T](key: Key, function: Callable[[], Awaitable[T]], /) -> T: ...
 @overload
-async def remember(key: Key, function: Callable[[], T], /) -> T: ...
+async def remember[T](key: Key, function: Callable[[], T], /) -> T: ...
 async def remember(key: Key, function: Callable[[], object] | None = None, /) -> object:
     """Return the result of `function()`, and the same value for the same `key` in every later attempt.
 

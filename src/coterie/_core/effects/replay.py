@@ -15,8 +15,6 @@ original ones. But if the journal holds only messages and remembered values, the
 keep in order, so its records are simply matched by identity.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math
@@ -30,8 +28,6 @@ from ..concurrency.background import wait_at_most
 from ..errors import Diverged
 from .branches import TaskBranch, TaskBranches
 from .records import FINAL_READS, REMEMBER, REPLY_TO, WRITES_OF, OperationId, Record, RecordKind
-
-__all__ = ["END", "Replay", "diverged"]
 
 _log = logging.getLogger("coterie.executions")
 

@@ -4,16 +4,9 @@ Errors are compared by the names of their classes, because the error of a worker
 that the node has not imported.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
-from typing import TypeVar
 
 from .outages import is_outage
-
-__all__ = ["ErrorClasses", "always_retried", "classes_of", "is_ruled_out", "with_classes"]
-
-E = TypeVar("E", bound=BaseException)
 
 ErrorClasses = list[list[str]]
 """For an error, or for each member of a group, the names of all classes that it is an instance of."""
@@ -51,13 +44,13 @@ def classes_of(error: BaseException) -> ErrorClasses:
     return [own]
 
 
-def with_classes(copy: E, classes: ErrorClasses) -> E:
+def with_classes[E: BaseException](copy: E, classes: ErrorClasses) -> E:
     """Let the copy of an error from another process be selected like the original. Return `copy`."""
     vars(copy)[_CLASSES] = classes
     return copy
 
 
-def always_retried(error: E) -> E:
+def always_retried[E: BaseException](error: E) -> E:
     """Mark `error` as a timeout or a crash, which the user's code has not raised. Return it."""
     return with_classes(error, [])
 

@@ -5,12 +5,10 @@ says it with a `blockage`. Timers and waits for a signal are not stalls, because
 them. See decision 113.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Generator, Iterable, Iterator
 from contextlib import contextmanager
-from typing import Self, TypeVar
+from typing import Self
 
 import msgspec
 
@@ -20,22 +18,6 @@ from ..errors import CoterieError, Overloaded, RateLimited
 from ..ports.context import CURRENT
 from ..telemetry.logs import redact
 from .outages import is_outage
-
-__all__ = [
-    "Blockage",
-    "MayStall",
-    "Stall",
-    "StalledWork",
-    "blockage",
-    "continued",
-    "mark_waiting_on",
-    "stall_after",
-    "stalled_tasks",
-    "waiting_on",
-    "waits_for_after",
-]
-
-E = TypeVar("E", bound=BaseException)
 
 _WAITS_FOR = "_coterie_waits_for"
 _MAX_ERROR = 400
@@ -99,14 +81,14 @@ def waits_for_after(error: BaseException) -> str:
     return "the fix of an error"
 
 
-def mark_waiting_on(error: E, waits_for: str) -> E:
+def mark_waiting_on[E: BaseException](error: E, waits_for: str) -> E:
     """Record what work waits for if `error` stalls it, unless that is already known. Return `error`."""
     vars(error).setdefault(_WAITS_FOR, waits_for)
     return error
 
 
 @contextmanager
-def waiting_on(waits_for: str) -> Generator[None, None, None]:
+def waiting_on(waits_for: str) -> Generator[None]:
     """Apply `mark_waiting_on` to the errors of the `with` block."""
     try:
         yield

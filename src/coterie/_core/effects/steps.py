@@ -9,14 +9,12 @@ Outside an execution, the same code simply commits. `Call.execution` determines 
 gets.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Awaitable, Callable, Generator, Iterable, Sequence
 from contextlib import contextmanager
 from types import TracebackType
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 import msgspec
 
@@ -43,28 +41,6 @@ from .outages import is_outage
 from .pages import Send
 from .records import FINAL_READS, REPLY_TO, OperationId, Record, RecordKind, digest_of
 from .stalls import MayStall
-
-__all__ = [
-    "OUTLIVED",
-    "PLAIN",
-    "FinalStep",
-    "Intent",
-    "NoEffects",
-    "RecordedStep",
-    "Step",
-    "begin_messages",
-    "begin_step",
-    "called_without_effects",
-    "check_attempt",
-    "current_scope",
-    "keep_reads",
-    "parked_if_durable",
-    "recorded",
-    "recording",
-    "within_scope",
-]
-
-T = TypeVar("T")
 
 _encode = msgspec.msgpack.Encoder().encode
 _read_error = msgspec.msgpack.Decoder(tuple[str, str, str | None, Outcome, float | None]).decode
@@ -97,7 +73,7 @@ class Step:
     async def record_read(self, answer: bytes) -> None:
         """Finish the step as a read, with `answer` as its result and no effect."""
 
-    def unsent(self, messages: Sequence[T]) -> Sequence[T]:
+    def unsent[T](self, messages: Sequence[T]) -> Sequence[T]:
         """Return those `messages` that no earlier attempt has sent. See `begin_messages`."""
         return messages
 
@@ -280,7 +256,7 @@ class _Messages(RecordedStep):
             self.reopen()
         return self
 
-    def unsent(self, messages: Sequence[T]) -> Sequence[T]:
+    def unsent[T](self, messages: Sequence[T]) -> Sequence[T]:
         return [messages[index] for index in self._unsent]
 
     def commit(self, commit: Commit, send: Send, answer: bytes = b"", pending: str = "") -> Awaitable[int]:
@@ -396,7 +372,7 @@ def called_without_effects(target: str) -> NoEffects:
 
 
 @contextmanager
-def within_scope(scope: Scope | None) -> Generator[None, None, None]:
+def within_scope(scope: Scope | None) -> Generator[None]:
     """Make `scope` provide the steps for the code inside the `with` block."""
     inner, token = enter()
     inner.execution = scope
@@ -409,7 +385,7 @@ def within_scope(scope: Scope | None) -> Generator[None, None, None]:
 # Common kinds of step.
 
 
-async def recorded(
+async def recorded[T](
     name: str,
     read: Callable[[], Awaitable[T]],
     tp: Any,

@@ -10,8 +10,6 @@ descriptor refers to its implementation by import path, so listing the engines i
 Read `memory/store.py` first. It is the reference implementation of the `Store` contract.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping
 from contextlib import suppress

@@ -1,27 +1,13 @@
 """The authorization hook, which decides what each principal is allowed to do."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
-from typing import Any, Protocol, TypeAlias
+from typing import Any, Protocol
 
 from ..concurrency.synchronous.presence import join_only_app
 from ..errors import PermissionDenied
 from ..ports.context import CURRENT, Call, Metadata, Principal, current, enter, leave
 from ..telemetry.audit import AuditLogger
-
-__all__ = [
-    "OBSERVER",
-    "OPERATOR",
-    "VIEWER",
-    "Authorize",
-    "Authorizer",
-    "acting_as",
-    "default_authorizer",
-    "principal",
-]
-
 
 VIEWER = "coterie-viewer"
 """The role that may view the gateway's pages and metrics."""
@@ -37,7 +23,7 @@ _BUILT_IN = {
     ("manage", "the cluster"): (OPERATOR,),
 }
 
-Arguments: TypeAlias = Callable[[], Mapping[str, Any]]
+type Arguments = Callable[[], Mapping[str, Any]]
 
 
 class Authorize(Protocol):

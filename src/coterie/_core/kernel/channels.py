@@ -1,13 +1,9 @@
 """A pool with one channel per address, shared by all code on a node that calls other nodes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable
 
 from ..ports.wire import Channel, Wire
-
-__all__ = ["Channels"]
 
 
 class Channels(dict[str, Channel]):

@@ -1,15 +1,11 @@
 """How an app's operators call Coterie, so that hints show commands that they can paste."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
 
 from ..errors import CoterieError
-
-__all__ = ["CommandLine"]
 
 _COMMAND = re.compile(r"(^|`|: )(coterie(?: [a-z-]+)+)( TARGET\b)?")
 
@@ -44,7 +40,7 @@ class CommandLine:
         return _COMMAND.sub(rewrite, text)
 
     @contextmanager
-    def rewriting_hints(self) -> Generator[None, None, None]:
+    def rewriting_hints(self) -> Generator[None]:
         """Apply `suggest` to the hint of an error that the block raises."""
         try:
             yield

@@ -1,12 +1,10 @@
 """The registry of an app's declarations, by kind and name. Declarations are data, not tied to any node."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping
 from contextlib import AbstractAsyncContextManager
 from operator import attrgetter
-from typing import Any, Protocol, TypeVar, cast, overload
+from typing import Any, Protocol, cast, overload
 from weakref import WeakSet
 
 from ..codec import PayloadHook
@@ -17,19 +15,12 @@ from ..effects.error_registry import ErrorRegistry
 from ..errors import InvalidConfiguration
 from .authorization import Authorizer, default_authorizer
 
-__all__ = ["Declarations", "Inventory", "Loaders", "all_apps", "checked_function", "checked_name", "load"]
-
 _NAME = re.compile(r"[A-Za-z][A-Za-z0-9_-]{0,63}")
 
 
 class _Named(Protocol):
     @property
     def name(self) -> str: ...
-
-
-D = TypeVar("D", bound=_Named)
-T = TypeVar("T")
-E = TypeVar("E", bound=type[Exception])
 
 
 class Inventory(list[tuple[str, Any]]):
@@ -91,7 +82,7 @@ class Declarations:
             )
         self._authorizer = authorizer
 
-    def state(self, kind: type[T]) -> T:
+    def state[T](self, kind: type[T]) -> T:
         """Return this app's single instance of `kind`, where an extension can store per-app state.
 
         The instance is created without arguments on the first call.
@@ -100,7 +91,7 @@ class Declarations:
             self._state[kind] = kind()
         return cast("T", self._state[kind])
 
-    def declare(self, what: str, declared: D, kind: type | None = None) -> D:
+    def declare[D: _Named](self, what: str, declared: D, kind: type | None = None) -> D:
         """Add `declared` to the app and return it. `what` is the noun for it in messages, such as "map".
 
         Args:
@@ -122,10 +113,12 @@ class Declarations:
         return self._presence.adopt(declared)
 
     @overload
-    def error(self, cls: E) -> E: ...
+    def error[E: type[Exception]](self, cls: E) -> E: ...
     @overload
-    def error(self, *, status: int = 400, name: str | None = None) -> Callable[[E], E]: ...
-    def error(
+    def error[E: type[Exception]](
+        self, *, status: int = 400, name: str | None = None
+    ) -> Callable[[E], E]: ...
+    def error[E: type[Exception]](
         self, cls: E | None = None, *, status: int = 400, name: str | None = None
     ) -> E | Callable[[E], E]:
         """Declare an exception, so that callers on other nodes receive it as the same type.
@@ -150,7 +143,7 @@ class Declarations:
         """Connect as a client, for a handle that is used outside any node. Only `App` implements this."""
         raise NotImplementedError
 
-    def declared(self, kind: type[D]) -> Mapping[str, D]:
+    def declared[D: _Named](self, kind: type[D]) -> Mapping[str, D]:
         """Return the declarations of this kind by name, in the order in which they were declared."""
         return self._declared.get(kind, {})
 

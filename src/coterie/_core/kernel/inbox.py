@@ -12,8 +12,6 @@ A sender that gives up deletes its request, which cancels the handler. Messages 
 See decision 94.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import logging
@@ -32,8 +30,6 @@ from ..ports.store import Change, ChangeBatch, Check, Commit, Store
 from ..storage.reading import follow
 from ..storage.retention import Retention
 from .declarations import Declarations
-
-__all__ = ["DELIVERY_S", "Inbox"]
 
 _log = logging.getLogger("coterie.node")
 

@@ -21,18 +21,14 @@ The core has the following kinds of operation. A block may add its own.
     undo         One attempt to undo a step. The subject is the function.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterable
 from types import TracebackType
-from typing import Any, Literal, Self, TypeVar
+from typing import Any, Literal, Self
 
 from ..errors import CoterieError, Outcome, outcome_of
 from ..ports.context import CURRENT, Call
 from .authorization import Authorize, Authorizer, default_authorizer
-
-__all__ = ["Observer", "Operation", "Operations"]
 
 _log = logging.getLogger("coterie.operations")
 
@@ -164,9 +160,6 @@ class Observer:
         """Called when an operation has ended. Its `outcome`, `error`, `result` and `duration_s` are set."""
 
 
-ObserverT = TypeVar("ObserverT", bound=Observer)
-
-
 class _ByKind(dict[str, tuple[Observer, ...]]):
     """The observers of each kind of operation."""
 
@@ -197,7 +190,7 @@ class Operations:
         self._by_kind = _ByKind(observers)
         self._time = time
 
-    def observe(self, observer: ObserverT) -> ObserverT:
+    def observe[ObserverT: Observer](self, observer: ObserverT) -> ObserverT:
         """Register `observer` and return it. Maps check for observers only when a node opens them."""
         self._by_kind = _ByKind((*self._by_kind.observers, observer))
         return observer

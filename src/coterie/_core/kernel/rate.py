@@ -5,16 +5,12 @@ I.371). The algorithm stores a single number, the time at which the next unit is
 rejected caller when to retry.
 """
 
-from __future__ import annotations
-
 from datetime import timedelta
 from typing import TYPE_CHECKING, Annotated
 
 import msgspec
 
 from ..ranges import DAY_S, Range, check_fields
-
-__all__ = ["Rate", "grant_units"]
 
 
 class Rate(msgspec.Struct, frozen=True, kw_only=True):

@@ -1,15 +1,10 @@
 """Lets a proxy method describe the remote method that it calls, so that a workflow can use it as a step."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable
 from typing import Any, Protocol
 
 from ..codec.values import Codec
-
-__all__ = ["RemoteMethod", "describe_with", "method_in", "remote_method"]
-
 
 _DESCRIBE = "__coterie_method__"
 

@@ -1,13 +1,9 @@
 """The guarantees that a declaration requires from the engine."""
 
-from __future__ import annotations
-
 import msgspec
 
 from ..errors import Unsupported
 from ..ports import Consistency, Durability, StoreGuarantees
-
-__all__ = ["Requirement"]
 
 
 class Requirement(msgspec.Struct, frozen=True, kw_only=True):

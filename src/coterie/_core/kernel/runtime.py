@@ -1,14 +1,12 @@
 """The `Runtime` that runs an app in this process, and the base class of the blocks that it consists of."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import socket
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack, suppress
 from functools import cached_property, partial
-from typing import Any, ClassVar, TypeVar
+from typing import Any, ClassVar
 
 import msgspec
 
@@ -39,10 +37,6 @@ from .operations import Observer, Operations
 from .requirement import Requirement
 from .settings.addresses import this_machine
 from .settings.config import NodeConfig
-
-__all__ = ["Block", "Ports", "Runtime"]
-
-B = TypeVar("B", bound="Block")
 
 _log = logging.getLogger("coterie.threads")
 
@@ -177,7 +171,7 @@ class Runtime:
         for block in blocks:  # Add blocks one at a time, because a constructor may look up earlier blocks.
             self.blocks += (block(self),)
 
-    def block(self, kind: type[B]) -> B:
+    def block[B: Block](self, kind: type[B]) -> B:
         """Return the block of this type. Raises `LookupError` if the node has none."""
         for block in self.blocks:
             if isinstance(block, kind):

@@ -1,15 +1,10 @@
 """Reads keys, tokens and URLs from files and environment variables, and masks them in logs."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 
 from ..errors import InvalidConfiguration
 from ..telemetry.logs import conceal
-
-__all__ = ["read_secret"]
-
 
 _MAX_BYTES = 1024 * 1024
 

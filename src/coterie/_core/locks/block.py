@@ -1,7 +1,5 @@
 """The block that provides locks on a node, and runs the app's leader functions."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import partial
 
@@ -12,8 +10,6 @@ from ..kernel.runtime import Block, Runtime
 from ..telemetry import Family, counter
 from .coordination import NEEDS, Coordination
 from .leaders import LeaderFunction
-
-__all__ = ["CoordinationBlock"]
 
 
 class CoordinationBlock(Block):

@@ -1,11 +1,9 @@
 """The per-node state of locks and elections, including which task holds which lock."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 from functools import partial
-from typing import Literal, TypeAlias
+from typing import Literal
 from weakref import WeakKeyDictionary
 
 from msgspec.structs import replace
@@ -26,12 +24,10 @@ from .lease import Lease
 from .queueing import LockQueues, QueueSpec, held
 from .sections import begin_section
 
-__all__ = ["NEEDS", "Coordination", "WaitTime", "bound"]
-
 NEEDS = Requirement(what="coordination (locks, elections, schedules)", several_keys=True)
 """The guarantees that all coordination features require of the engine."""
 
-WaitTime: TypeAlias = float | Literal["auto"] | None
+WaitTime = float | Literal["auto"] | None
 """How long to wait for a lock: seconds, None for no limit, or `"auto"` for long enough to outlast a crash."""
 
 _MIN_AUTO_WAIT_S = 60.0

@@ -1,10 +1,7 @@
 """The methods of `App` that declare locks and leaders."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from datetime import timedelta
-from typing import TypeVar
 
 from ..kernel.declarations import Declarations, checked_function, checked_name
 from .coordination import WaitTime
@@ -12,11 +9,6 @@ from .election import Election
 from .leaders import LeaderFunction
 from .lease import Lease
 from .locks import Lock, Lockable, ReadWriteLock, Semaphore
-
-__all__ = ["CoordinationDeclarations", "NamedLocks"]
-
-D = TypeVar("D", bound="Callable[[Lease], Awaitable[object]]")
-L = TypeVar("L", bound="Lockable | ReadWriteLock")
 
 _MAX_LOCKS = 1000
 """The size limit of `NamedLocks`, needed because an application may generate lock names at run time."""
@@ -79,13 +71,13 @@ class CoordinationDeclarations(Declarations):
         """
         return self._named("election", Election(name, wait_s=wait_s))
 
-    def _named(self, kind: str, lock: L) -> L:
+    def _named[L: Lockable | ReadWriteLock](self, kind: str, lock: L) -> L:
         named = self.state(NamedLocks)
         if len(named) < _MAX_LOCKS:
             named[f"{kind} {lock.name!r}"] = lock
         return self._presence.adopt(lock)
 
-    def leader(self, name: str) -> Callable[[D], D]:
+    def leader[D: Callable[[Lease], Awaitable[object]]](self, name: str) -> Callable[[D], D]:
         """Declare an `async def f(lease)` that runs only on the node that leads the election `name`.
 
         The function is cancelled when the lease is lost or the node drains. If the function returns, the node

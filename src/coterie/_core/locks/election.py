@@ -1,7 +1,5 @@
 """Leader elections: one leader at a time, each with a higher fencing token than its predecessor."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Iterable
 from contextlib import aclosing
 from datetime import timedelta
@@ -15,8 +13,6 @@ from .lock_machine import Queued, apply_batch
 from .locks import Lockable
 from .names import checked_name
 from .queueing import QueueSpec
-
-__all__ = ["Election", "Leader"]
 
 
 class Leader(msgspec.Struct, frozen=True):
@@ -58,7 +54,7 @@ class Election(Lockable):
         requests = await bound().queues.requests(self._spec)
         return [each.request.node for each in sorted(requests, key=lambda each: each.version)]
 
-    async def watch(self) -> AsyncGenerator[Leader | None, None]:
+    async def watch(self) -> AsyncGenerator[Leader | None]:
         """Yield the current leader, then every change, forever. Raises `Unavailable` if the Store does."""
         queues = bound().queues
         prefix = queues.entries(self._spec)

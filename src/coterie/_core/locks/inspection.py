@@ -6,8 +6,6 @@ tasks. The remaining tasks are deadlocked. The `owner` of each queue entry shows
 same task. Indirect waits, through a call or a child task, are not detected.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 
 import msgspec
@@ -18,8 +16,6 @@ from ..storage.commits import items_per_commit
 from ..storage.names import quoted, unquoted
 from ..storage.reading import read_all
 from .lock_machine import Mode, Queued, holders, read_request
-
-__all__ = ["KINDS", "LockCycle", "LockQueueState", "deadlocks", "force_release", "read_queues", "scan_queues"]
 
 KINDS: tuple[str, ...] = ("lock", "election", "rwlock", "semaphore")
 

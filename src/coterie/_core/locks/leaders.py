@@ -1,7 +1,5 @@
 """Functions declared with `@app.leader`, which run only on the node that leads an election."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable
 
@@ -10,8 +8,6 @@ import msgspec
 from ..kernel.operations import Operations
 from .election import Election
 from .lease import Lease
-
-__all__ = ["LeaderFunction"]
 
 _log = logging.getLogger("coterie.coordination")
 

@@ -1,7 +1,5 @@
 """The lease that the holder of a lock receives."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 
@@ -10,8 +8,6 @@ from ..concurrency.synchronous.forwarding import on_loop
 from ..concurrency.threads import Occupants
 from ..effects import Execution, Section
 from ..ports.store import Check, Fence
-
-__all__ = ["Lease"]
 
 
 class Lease:

@@ -13,8 +13,6 @@ The first two rows are the lock recipes of Hunt et al., "ZooKeeper: Wait-free co
 systems" (2010): each waiter watches one entry, so a release wakes only the waiters that can continue.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Iterable
 
@@ -22,19 +20,6 @@ import msgspec
 
 from ..errors import CorruptData
 from ..ports.store import ChangeBatch
-
-__all__ = [
-    "Granted",
-    "LockRequest",
-    "Mode",
-    "Queued",
-    "Removed",
-    "Waiting",
-    "apply_batch",
-    "decide",
-    "holders",
-    "read_request",
-]
 
 
 class Mode(enum.StrEnum):

@@ -1,7 +1,5 @@
 """Locks, read-write locks and semaphores: fenced, fair, and with bounded waits."""
 
-from __future__ import annotations
-
 import sys
 from datetime import timedelta
 from types import TracebackType
@@ -20,8 +18,6 @@ from .lock_machine import Mode
 from .names import checked_name
 from .queueing import QueueSpec
 from .sections import end_section
-
-__all__ = ["Lock", "Lockable", "ReadWriteLock", "Semaphore"]
 
 _MAX_PERMITS = 500
 

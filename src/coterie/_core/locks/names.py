@@ -1,10 +1,6 @@
 """Validation of the names of locks, semaphores and elections."""
 
-from __future__ import annotations
-
 from ..errors import InvalidArgument
-
-__all__ = ["checked_name"]
 
 _MAX_NAME = 200
 

@@ -8,8 +8,6 @@ leaves its mark there, and every other request for the lock overwrites it. Reade
 other's sections, so each reader writes its mark to a separate key, and a writer deletes all those keys.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 import msgspec
@@ -19,8 +17,6 @@ from ..errors import Conflict, DeadlineExceeded, LeaseLost, Unavailable
 from ..ports.store import Commit
 from ..storage.commits import joined
 from .lease import Lease
-
-__all__ = ["begin_section", "break_section", "end_section", "send_request"]
 
 
 async def begin_section(

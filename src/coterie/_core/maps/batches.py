@@ -1,25 +1,17 @@
 """Helpers that read and commit many keys in batches."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
-from typing import TypeVar
 
 from ..errors import TooLarge
 from ..ports.guarantees import SharingScope
 from ..ports.store import Store
 from .fencing import mark_not_applied
 
-__all__ = ["concurrently", "in_batches", "read_many"]
-
-T = TypeVar("T")
-V = TypeVar("V")
-
 _READS_AT_ONCE = 128
 
 
-async def read_many(store: Store, keys: Sequence[V], read: Callable[[V], Awaitable[T]]) -> list[T]:
+async def read_many[V, T](store: Store, keys: Sequence[V], read: Callable[[V], Awaitable[T]]) -> list[T]:
     """Return `read(key)` for each key.
 
     On a networked engine the reads run concurrently, so that the server can answer them in one request.
@@ -30,7 +22,7 @@ async def read_many(store: Store, keys: Sequence[V], read: Callable[[V], Awaitab
     return [await mark_not_applied(read(key)) for key in keys]
 
 
-async def concurrently(read: Callable[[V], Awaitable[T]], keys: Sequence[V]) -> list[T]:
+async def concurrently[V, T](read: Callable[[V], Awaitable[T]], keys: Sequence[V]) -> list[T]:
     """Return `read(key)` for each key, with a bounded number of reads in flight."""
     found: list[T] = []
     for start in range(0, len(keys), _READS_AT_ONCE):
@@ -38,7 +30,7 @@ async def concurrently(read: Callable[[V], Awaitable[T]], keys: Sequence[V]) -> 
     return found
 
 
-async def in_batches(
+async def in_batches[T](
     items: Sequence[T], size: int, commit: Callable[[Sequence[T]], Awaitable[object]]
 ) -> None:
     """Pass up to `size` items at a time to `commit`. Halve the batch size whenever it raises `TooLarge`."""

@@ -4,12 +4,10 @@ Every put goes through `draft_put`, which adds the entry and its expiry timer to
 commits its draft itself. A write outside a transaction is committed by `transact`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Generic, Literal, TypeAlias, TypeVar
+from typing import Literal
 
 from ..effects import PLAIN, Step, begin_step, is_outage, recorded, recording
 from ..errors import Conflict, CoterieError, InvalidArgument, Outcome, TooLarge, Unsupported
@@ -27,16 +25,12 @@ from .fencing import Fencing
 from .hot_keys import HotKeyQueues
 from .values import MapValues
 
-__all__ = ["MapBinding", "binding_of"]
-
-V = TypeVar("V")
-
-Drafting: TypeAlias = Callable[[Draft], Awaitable[None]]
+type Drafting = Callable[[Draft], Awaitable[None]]
 """A function that adds one attempt of a write to a draft."""
 
 
 @dataclass(frozen=True, eq=False)
-class MapBinding(Generic[V]):
+class MapBinding[V]:
     """A strong map, bound to the Store of one process.
 
     In the methods, `key` is the application's key, and `stored` is the full key in the Store.
@@ -305,7 +299,7 @@ class MapBinding(Generic[V]):
         )
 
 
-def binding_of(mapping: MapValues[V]) -> MapBinding[V]:
+def binding_of[V](mapping: MapValues[V]) -> MapBinding[V]:
     """Return the running node's binding of a map.
 
     Raises `NotRunning` if that node does not declare the map.
@@ -315,7 +309,7 @@ def binding_of(mapping: MapValues[V]) -> MapBinding[V]:
 
 
 @dataclass
-class _Expectation(Generic[V]):
+class _Expectation[V]:
     """The `expect=` condition of a write. Where possible, the commit checks it, which saves a read."""
 
     binding: MapBinding[V]

@@ -1,7 +1,5 @@
 """The block that provides strong maps and transactions on a node."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from ..kernel.declarations import Declarations
@@ -14,8 +12,6 @@ from .expiry import Expiry
 from .prefixes import declarations_prefix, wrong_map_kind_error
 from .strong_map import StrongMap
 from .transactions import TransactionBinding
-
-__all__ = ["StateBlock"]
 
 
 class StateBlock(Block):

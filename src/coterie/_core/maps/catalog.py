@@ -1,11 +1,8 @@
 """The strong maps of one process, and the background tasks that expire their entries."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import TypeVar
 
 from ..concurrency.background import Background
 from ..errors import Unavailable
@@ -19,10 +16,6 @@ from .hot_keys import HotKeyQueues
 from .observed import ObservedStore
 from .prefixes import entries_prefix, maps_prefix
 from .values import MapValues
-
-__all__ = ["MapCatalog"]
-
-V = TypeVar("V")
 
 _PROBE_S = 300.0
 
@@ -41,7 +34,7 @@ class MapCatalog:
         self._background = Background(runtime.ports.entropy.random, longest_pause_s=5.0)
         self._closed = False
 
-    def bind(self, mapping: MapValues[V]) -> Expiry:
+    def bind[V](self, mapping: MapValues[V]) -> Expiry:
         """Bind a map's handle in this process, and return the map's `Expiry`."""
         runtime = self.runtime
         expiry = Expiry(runtime, mapping.name, self._spawn)

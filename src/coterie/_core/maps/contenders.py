@@ -8,8 +8,6 @@ An attempt runs without waiting until it reads a hot key. From then on it takes 
 that key. See `hot_keys.py`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection
 from contextlib import suppress
@@ -27,8 +25,6 @@ from .draft import Draft
 from .fencing import mark_not_applied
 from .groups import MemberDraft
 from .hot_keys import HotKeyQueues, QueuedAttempt, RetryState, changed
-
-__all__ = ["Contender"]
 
 
 class Contender:

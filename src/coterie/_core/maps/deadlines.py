@@ -3,16 +3,12 @@
 An expiring value consists of `EXPIRING`, the deadline as 8 bytes of milliseconds since 1970, and the value.
 """
 
-from __future__ import annotations
-
-from typing import Final, Literal, TypeAlias
+from typing import Final, Literal
 
 from ..errors import InvalidArgument
 from ..ports.store import Entry
 
-__all__ = ["KEEP", "Ttl", "check_ttl", "deadline_of", "expires_at", "with_deadline", "without_deadline"]
-
-Ttl: TypeAlias = float | Literal["keep"] | None
+Ttl = float | Literal["keep"] | None
 KEEP: Final = "keep"
 """The `ttl_s` with which a write keeps the entry's existing deadline."""
 

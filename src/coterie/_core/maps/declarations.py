@@ -1,10 +1,8 @@
 """The methods of `App` that declare shared state."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any, Concatenate, ParamSpec, TypeVar, overload
+from typing import Any, Concatenate, overload
 
 from ..effects import Key
 from ..kernel.declarations import Declarations, checked_function, checked_name
@@ -13,17 +11,11 @@ from .kinds import declare_map
 from .strong_map import StrongMap
 from .transactions import Transaction, Transactional
 
-__all__ = ["StateDeclarations"]
-
-P = ParamSpec("P")
-R = TypeVar("R")
-V = TypeVar("V")
-
 
 class StateDeclarations(Declarations):
     """The part of `App` that declares maps and transactions."""
 
-    def map(self, name: str, tp: type[V], *, durability: Durability = Durability.NONE) -> StrongMap[V]:
+    def map[V](self, name: str, tp: type[V], *, durability: Durability = Durability.NONE) -> StrongMap[V]:
         """Declare a linearizable map from strings to values of type `tp`, stored in the engine.
 
         Args:
@@ -38,11 +30,11 @@ class StateDeclarations(Declarations):
         return declare_map(self, mapping)
 
     @overload
-    def transactional(
+    def transactional[**P, R](
         self, function: Callable[Concatenate[Transaction, P], Awaitable[R]], /, *, key: Key | None = None
     ) -> Transactional[P, R]: ...
     @overload
-    def transactional(
+    def transactional[**P, R](
         self, /, *, key: Key
     ) -> Callable[[Callable[Concatenate[Transaction, P], Awaitable[R]]], Transactional[P, R]]: ...
     def transactional(self, function: Any = None, /, *, key: Key | None = None) -> Any:

@@ -4,10 +4,7 @@ Every write to a strong map goes through a draft, whether alone or in a transact
 Store keys and bytes, and `MapBinding` gives them their meaning.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable
-from typing import TypeAlias, TypeVar
 
 import msgspec
 
@@ -24,14 +21,10 @@ from .batches import read_many
 from .deadlines import Ttl, without_deadline
 from .fencing import Fencing, all_of, commit_fenced, mark_not_applied
 
-__all__ = ["DeferredWork", "Draft", "Rehearsal", "rehearse"]
-
-T = TypeVar("T")
-
 _encode = msgspec.msgpack.Encoder().encode
 _decode_reads = msgspec.msgpack.Decoder(tuple[dict[str, tuple[bytes, int] | None], list[str]]).decode
 
-DeferredWork: TypeAlias = Callable[["Draft"], Awaitable[object]]
+type DeferredWork = Callable[["Draft"], Awaitable[object]]
 """Deferred work that a write needs before the commit, but that cannot be done when the write is drafted."""
 
 
@@ -141,7 +134,7 @@ class Draft:
     def checks(self) -> tuple[Check, ...]:
         """Return the version checks on which the commit depends."""
         versions = self.versions() | self.expected
-        return tuple(map(Check, versions, versions.values()))
+        return tuple(map(Check, versions, versions.values(), strict=True))
 
     def unchanged(self) -> Commit:
         """Return a commit that writes nothing, and succeeds only if everything that was read is unchanged."""
@@ -267,7 +260,7 @@ class Rehearsal(Draft):
         return Page(tuple(unexpired), 0, more=False)
 
 
-async def rehearse(step: Step, store: Store, run: Callable[[Draft], Awaitable[T]]) -> tuple[T] | None:
+async def rehearse[T](step: Step, store: Store, run: Callable[[Draft], Awaitable[T]]) -> tuple[T] | None:
     """Replay a step by calling `run` on the step's recorded reads, and matching its writes to the journal.
 
     A closure has no digest, so this is the only way to tell whether it does the same as in the earlier

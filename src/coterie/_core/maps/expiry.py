@@ -10,8 +10,6 @@ around the deadline, so renewing an entry usually overwrites the same timer and 
 opens, the sweeper replaces the coarse timer with an exact timer, or drops it if the deadline has moved.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import math
@@ -31,8 +29,6 @@ from .deadlines import deadline_of, with_deadline
 from .draft import Draft
 from .fencing import mark_not_applied
 from .prefixes import entries_prefix, timers_prefix
-
-__all__ = ["Expiry"]
 
 _POLL_S = 1.0
 _IDLE_POLLS = 60

@@ -1,9 +1,7 @@
 """Fenced writes, which succeed only while the writer holds a lease."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Sequence
-from typing import Protocol, TypeAlias, TypeVar
+from typing import Protocol
 
 import msgspec
 
@@ -12,10 +10,6 @@ from ..errors import Conflict, Fenced, Outcome, Unavailable
 from ..ports.context import acting
 from ..ports.store import Check, Commit, Fence, Store, version_of
 from ..storage.reading import read_all
-
-__all__ = ["Fencing", "HeldLease", "all_of", "commit_fenced", "mark_not_applied"]
-
-T = TypeVar("T")
 
 
 class HeldLease(Protocol):
@@ -32,7 +26,7 @@ class HeldLease(Protocol):
         ...
 
 
-Fencing: TypeAlias = HeldLease | Fence
+type Fencing = HeldLease | Fence
 """The type of `fence=`: a lease, or its name and token as a `coterie.types.Fence`."""
 
 
@@ -109,7 +103,7 @@ def _lease_ended(token: int) -> Fenced:
     )
 
 
-async def mark_not_applied(read: Awaitable[T]) -> T:
+async def mark_not_applied[T](read: Awaitable[T]) -> T:
     """Await an operation that changes no application data, and mark any `Unavailable` as not applied."""
     try:
         return await read

@@ -6,14 +6,10 @@ transaction: the Store checks the versions of everything that the members read, 
 none. A hot key therefore costs one write for the whole group.
 """
 
-from __future__ import annotations
-
 from ..effects import Step
 from ..ports.store import ABSENT, Entry, Store
 from ..storage.commits import EXECUTION_KEYS, items_per_commit
 from .draft import Draft
-
-__all__ = ["MemberDraft", "NeedsOwnCommit", "TransactionGroup"]
 
 _MAX_BYTES = 256 * 1024
 _MAX_CACHE_BYTES = 1024 * 1024

@@ -14,8 +14,6 @@ The wait queues only decide which transaction runs when. Correctness does not de
 Store still checks everything that was read.
 """
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 import itertools
@@ -37,8 +35,6 @@ from ..storage.contention import Overtaken
 from .batches import read_many
 from .groups import MemberDraft, TransactionGroup
 from .tickets import Tickets
-
-__all__ = ["HotKeyQueues", "QueuedAttempt", "RetryState", "changed"]
 
 _AGAIN = "the transaction has to run again"
 _MAX_WAITING = 10_000
@@ -307,7 +303,7 @@ class _WaitQueue:
                     self._arrived.clear()
                     self._fresh = {}
                     await wait_at_most(self._arrived, _IDLE_S)
-        except (CoterieError, TimeoutError):
+        except CoterieError, TimeoutError:
             pass  # Release all waiters. If the keys cannot be read, they find that out concurrently.
         finally:
             self._queues.remove(self)

@@ -1,16 +1,12 @@
 """What all kinds of maps have in common: one namespace, and the `coterie maps` commands."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Mapping
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from ..errors import InvalidConfiguration
 from ..kernel.declarations import Declarations
 from .strong_map import MapChange
 from .values import Item
-
-__all__ = ["Map", "declare_map", "maps_of"]
 
 
 class Map(Protocol):
@@ -28,17 +24,14 @@ class Map(Protocol):
     async def get_item(self, key: str) -> Item[Any] | None: ...
     async def put(self, key: str, value: Any) -> object: ...
     async def delete(self, key: str) -> object: ...
-    def scan(self, prefix: str, *, limit: int | None) -> AsyncGenerator[Item[Any], None]: ...
-    def watch(self, prefix: str, *, initial: bool) -> AsyncGenerator[MapChange[Any], None]: ...
-
-
-M = TypeVar("M", bound=Map)
+    def scan(self, prefix: str, *, limit: int | None) -> AsyncGenerator[Item[Any]]: ...
+    def watch(self, prefix: str, *, initial: bool) -> AsyncGenerator[MapChange[Any]]: ...
 
 
 class _Maps(dict[str, Map]): ...
 
 
-def declare_map(app: Declarations, mapping: M, kind: type | None = None) -> M:
+def declare_map[M: Map](app: Declarations, mapping: M, kind: type | None = None) -> M:
     """Like `app.declare`, but raise `InvalidConfiguration` if a map of any kind has the same name."""
     if app.state(_Maps).setdefault(mapping.name, mapping) is not mapping:
         raise InvalidConfiguration(

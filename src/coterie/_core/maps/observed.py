@@ -1,14 +1,10 @@
 """The Store wrapper that maps use while an observer is following their operations."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine
 from typing import Any
 
 from ..kernel.operations import Operations
 from ..ports.store import Commit, Entry, Page, Store, StoreGuarantees, Watch
-
-__all__ = ["ObservedStore"]
 
 
 class ObservedStore:

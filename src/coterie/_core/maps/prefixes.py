@@ -1,10 +1,6 @@
 """The key prefixes under which maps are stored in the Store."""
 
-from __future__ import annotations
-
 from ..errors import InvalidConfiguration
-
-__all__ = ["declarations_prefix", "entries_prefix", "maps_prefix", "timers_prefix", "wrong_map_kind_error"]
 
 
 def declarations_prefix(app: str) -> str:

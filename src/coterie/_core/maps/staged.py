@@ -1,15 +1,11 @@
 """Messages that a transaction, on maps or on the application's SQL tables, sends only if it commits."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from typing import NamedTuple, Protocol
 
 from ..kernel.authorization import Authorize
 from ..kernel.declarations import Declarations
 from .draft import Draft
-
-__all__ = ["Destination", "Destinations", "Serialized", "Staged"]
 
 
 class Serialized(NamedTuple):

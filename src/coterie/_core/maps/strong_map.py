@@ -1,12 +1,10 @@
 """The API of strong maps, which are typed, linearizable and versioned."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Mapping
 from contextlib import aclosing
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
+from typing import TYPE_CHECKING, Any, overload
 
 import msgspec
 
@@ -22,15 +20,10 @@ from .deadlines import Ttl, deadline_of, expires_at
 from .fencing import Fencing
 from .values import Item, MapValues
 
-__all__ = ["MapChange", "StrongMap"]
-
-V = TypeVar("V")
-D = TypeVar("D")
-
 _PAGE = 500
 
 
-class MapChange(msgspec.Struct, Generic[V], frozen=True):
+class MapChange[V](msgspec.Struct, frozen=True):
     """The new state of a key. If `deleted` is true, `value` is None and `version` is that of the deletion."""
 
     key: str
@@ -39,7 +32,7 @@ class MapChange(msgspec.Struct, Generic[V], frozen=True):
     deleted: bool = False
 
 
-class StrongMap(MapValues[V], Synchronous):
+class StrongMap[V](MapValues[V], Synchronous):
     """A linearizable map from strings to values of one type, shared by all nodes.
 
     Declare it with `app.map(name, type)`, and use it from any code that runs on a node or inside
@@ -83,7 +76,7 @@ class StrongMap(MapValues[V], Synchronous):
     @overload
     async def get(self, key: str, default: V) -> V: ...  # Lets a default of `[]` take the map's value type.
     @overload
-    async def get(self, key: str, default: D) -> V | D: ...
+    async def get[D](self, key: str, default: D) -> V | D: ...
     async def get(self, key: str, default: Any = None) -> Any:
         """Return the value of `key`, or `default` when it is absent."""
         entry = await binding_of(self).get(key)
@@ -220,7 +213,7 @@ class StrongMap(MapValues[V], Synchronous):
 
         return await binding_of(self).update(key, change, fence=fence, ttl_s=in_seconds(ttl_s))
 
-    async def scan(self, prefix: str = "", *, limit: int | None = None) -> AsyncGenerator[Item[V], None]:
+    async def scan(self, prefix: str = "", *, limit: int | None = None) -> AsyncGenerator[Item[V]]:
         """Iterate over the entries whose keys start with `prefix`, in key order.
 
         Every entry that exists throughout the scan is yielded exactly once. Entries that are written or
@@ -248,7 +241,7 @@ class StrongMap(MapValues[V], Synchronous):
                 if not after:
                     return
 
-    async def watch(self, prefix: str = "", *, initial: bool = True) -> AsyncGenerator[MapChange[V], None]:
+    async def watch(self, prefix: str = "", *, initial: bool = True) -> AsyncGenerator[MapChange[V]]:
         """Yield each change to the keys that start with `prefix`, beginning with the existing entries.
 
         The newest state of a key is never missed. The generator never finishes: to stop, leave the loop or

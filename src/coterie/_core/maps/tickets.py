@@ -5,8 +5,6 @@ of Dijkstra's Concurrent Programming Problem", 1974). Tickets are only advisory.
 what it has read, so a ticket that is ignored, lost or left behind costs nothing but time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Set
@@ -19,8 +17,6 @@ from ..concurrency.background import backoff_s
 from ..errors import CoterieError
 from ..ports.store import Check, Commit, Store
 from ..storage.retention import Retention
-
-__all__ = ["Tickets"]
 
 _KEPT_S = 120.0
 """How long the ticket of a dead process remains, if no other process wants its keys."""

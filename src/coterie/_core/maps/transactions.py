@@ -8,8 +8,6 @@ serializable.
 Transactions that contend for the same key take turns. See `hot_keys.py`.
 """
 
-from __future__ import annotations
-
 import functools
 import inspect
 from collections.abc import Awaitable, Callable, Mapping, Set
@@ -18,10 +16,7 @@ from typing import (
     TYPE_CHECKING,
     Any,
     Concatenate,
-    Generic,
-    ParamSpec,
     Protocol,
-    TypeVar,
     overload,
 )
 
@@ -63,18 +58,6 @@ from .staged import Staged
 from .strong_map import StrongMap
 from .values import Item, MapValues
 
-__all__ = ["Resource", "Transaction", "TransactionBinding", "Transactional", "no_effects"]
-
-P = ParamSpec("P")
-R = TypeVar("R")
-V = TypeVar("V")
-D = TypeVar("D")
-E = TypeVar("E")
-E_contra = TypeVar("E_contra", contravariant=True)
-H = TypeVar("H")
-H_co = TypeVar("H_co", covariant=True)
-
-
 _encode = msgspec.msgpack.Encoder().encode
 
 _MAX_SCANNED = 10_000
@@ -100,26 +83,26 @@ _read_record = msgspec.msgpack.Decoder(_Ended | list[msgspec.Raw]).decode
 """Decode a transaction's record. A list holds the reads of a transaction that a replay must rehearse."""
 
 
-class Startable(Protocol[P, H_co]):
+class Startable[**P, H](Protocol):
     """The target of `txn.start`: a workflow, with or without options."""
 
-    def _staged(self, draft: Draft, /, *args: P.args, **kwargs: P.kwargs) -> H_co:
+    def _staged(self, draft: Draft, /, *args: P.args, **kwargs: P.kwargs) -> H:
         """Add the start of a run to `draft`, and return the run's handle."""
         ...
 
 
-class Sendable(Protocol[E_contra, H_co]):
+class Sendable[E, H](Protocol):
     """A signal, as `txn.signal` needs it."""
 
-    def _message(self, value: E_contra, id_: str, /) -> H_co:
+    def _message(self, value: E, id_: str, /) -> H:
         """Return the message that the run receives."""
         ...
 
 
-class Recipient(Protocol[E_contra]):
+class Recipient[E](Protocol):
     """The target of `txn.signal`: the handle of a run."""
 
-    def _staged(self, draft: Draft, message: E_contra, /) -> None:
+    def _staged(self, draft: Draft, message: E, /) -> None:
         """Add the delivery of `message` to `draft`."""
         ...
 
@@ -143,9 +126,6 @@ class Resource(Protocol):
         ...
 
 
-ResourceT = TypeVar("ResourceT", bound=Resource)
-
-
 class Transaction:
     """The object through which a transactional function reads and writes.
 
@@ -163,11 +143,11 @@ class Transaction:
         self._step = step
 
     @overload
-    async def get(self, mapping: StrongMap[V], key: str) -> V | None: ...
+    async def get[V](self, mapping: StrongMap[V], key: str) -> V | None: ...
     @overload
-    async def get(self, mapping: StrongMap[V], key: str, default: V) -> V: ...
+    async def get[V](self, mapping: StrongMap[V], key: str, default: V) -> V: ...
     @overload
-    async def get(self, mapping: StrongMap[V], key: str, default: D) -> V | D: ...
+    async def get[V, D](self, mapping: StrongMap[V], key: str, default: D) -> V | D: ...
     async def get(self, mapping: StrongMap[Any], key: str, default: Any = None) -> Any:
         """Return the value of `key`, or `default`. The commit fails if the entry changes in the meantime."""
         draft = self.draft
@@ -178,7 +158,7 @@ class Transaction:
         entry = None if stored in draft.deletes else await binding.read(draft, stored)
         return default if entry is None else mapping._decode(entry)
 
-    async def scan(self, mapping: StrongMap[V], prefix: str = "", *, limit: int = 1) -> list[Item[V]]:
+    async def scan[V](self, mapping: StrongMap[V], prefix: str = "", *, limit: int = 1) -> list[Item[V]]:
         """Return the first `limit` entries whose keys start with `prefix`, in key order.
 
         The commit fails if one of these entries changes in the meantime, or if an entry is inserted among
@@ -207,7 +187,7 @@ class Transaction:
         draft.ranges.append(KeyRange(start, last, len(page.entries), page.revision))
         return items[:limit]
 
-    def _items(self, binding: MapBinding[V], page: Page, start: str, last: str) -> list[Item[V]]:
+    def _items[V](self, binding: MapBinding[V], page: Page, start: str, last: str) -> list[Item[V]]:
         """Return the entries of a page merged with the transaction's own writes, up to the key `last`."""
         found: dict[str, Entry] = {}
         for entry in page.entries:
@@ -223,7 +203,7 @@ class Transaction:
             for entry, value in binding.values._readable(seen)
         ]
 
-    def put(self, mapping: StrongMap[V], key: str, value: V, *, ttl_s: Ttl | timedelta = None) -> None:
+    def put[V](self, mapping: StrongMap[V], key: str, value: V, *, ttl_s: Ttl | timedelta = None) -> None:
         """Write `value` under `key` on commit. Unless `get` has read the key, this overwrites any value.
 
         If the entry was read, in this transaction or before it, fields that only a later version of the
@@ -252,7 +232,7 @@ class Transaction:
         self.draft.check_open()
         message.stage(self.draft)
 
-    def start(self, workflow: Startable[P, H], /, *args: P.args, **kwargs: P.kwargs) -> H:
+    def start[**P, H](self, workflow: Startable[P, H], /, *args: P.args, **kwargs: P.kwargs) -> H:
         """Start a run if, and only if, the transaction commits. The returned handle works after the commit.
 
         `workflow` may have options: `txn.start(ship.options(id=order.id), order)`. The transaction raises the
@@ -262,7 +242,7 @@ class Transaction:
         self.draft.check_open()
         return workflow._staged(self.draft, *args, **kwargs)
 
-    def signal(self, run: Recipient[H], signal: Sendable[E, H], value: E, *, id: str = "") -> None:  # noqa: A002
+    def signal[H, E](self, run: Recipient[H], signal: Sendable[E, H], value: E, *, id: str = "") -> None:  # noqa: A002
         """Send a signal to a run if, and only if, the transaction commits.
 
         The transaction raises the same errors as `Handle.signal`, so it does not commit if the run has
@@ -281,7 +261,7 @@ class Transaction:
         """Commit only if the lease is still held and no later holder has committed; else raise `Fenced`."""
         self._own_draft().fences.append(fence)
 
-    def _enlist(self, kind: type[ResourceT]) -> ResourceT:
+    def _enlist[ResourceT: Resource](self, kind: type[ResourceT]) -> ResourceT:
         """Return this attempt's `Resource`. The first call creates it by calling `kind()`.
 
         Raises `InvalidArgument` inside a task, a step or a handler that does more than run this transaction.
@@ -315,7 +295,7 @@ class Transaction:
         self.draft.require_own_commit()
         return self.draft
 
-    def _binding(self, mapping: MapValues[V]) -> MapBinding[V]:
+    def _binding[V](self, mapping: MapValues[V]) -> MapBinding[V]:
         binding = binding_of(mapping)
         self.draft.check_open()
         if binding.store is not self.draft.store:
@@ -338,7 +318,7 @@ def _is_same(argument: object, default: object) -> bool:
     return type(argument) is type(default) and argument == default
 
 
-async def _run_body(step: Step, txn: Transaction, run: Callable[[Transaction], Awaitable[R]]) -> R:
+async def _run_body[R](step: Step, txn: Transaction, run: Callable[[Transaction], Awaitable[R]]) -> R:
     """Run a transaction's function, allowing effects only through `txn`. Afterwards, `txn` is unusable."""
     scope = no_effects(None if step.is_final else current().execution)
     try:
@@ -348,7 +328,7 @@ async def _run_body(step: Step, txn: Transaction, run: Callable[[Transaction], A
         txn.draft.ended = scope.is_over = True
 
 
-class Transactional(SelfRecording, Synchronous, Generic[P, R]):
+class Transactional[**P, R](SelfRecording, Synchronous):
     """An `async def fn(txn, ...)` that is retried until it commits. Callers leave out `txn`.
 
     The function runs again whenever the commit finds that something it read has changed, so it must have no

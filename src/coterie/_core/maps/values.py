@@ -1,10 +1,7 @@
 """The encoding and decoding of a strong map's values."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Iterator
-from typing import Generic, TypeVar
 
 import msgspec
 
@@ -23,14 +20,10 @@ from ..kernel.runtime import Runtime
 from ..ports.store import Entry
 from .deadlines import without_deadline
 
-__all__ = ["Item", "MapValues"]
-
-V = TypeVar("V")
-
 _log = logging.getLogger("coterie.state")
 
 
-class Item(msgspec.Struct, Generic[V], frozen=True):
+class Item[V](msgspec.Struct, frozen=True):
     """An entry of a map. Pass `version` to `put(expect=...)` for a compare-and-set."""
 
     key: str
@@ -40,7 +33,7 @@ class Item(msgspec.Struct, Generic[V], frozen=True):
     """When the entry expires, in seconds since 1970 by the cluster's clock. None if it never expires."""
 
 
-class MapValues(Generic[V]):
+class MapValues[V]:
     """The part of a `StrongMap` that encodes and checks its values."""
 
     def __init__(self, name: str, tp: type[V], payload_hook: PayloadHook) -> None:

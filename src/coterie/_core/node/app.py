@@ -1,7 +1,5 @@
 """The class `App`, which collects the declarations of one application."""
 
-from __future__ import annotations
-
 from contextlib import AbstractAsyncContextManager
 from typing import TYPE_CHECKING, cast
 
@@ -19,8 +17,6 @@ from .lifespans import LifespanDeclarations
 
 if TYPE_CHECKING:
     from coterie._ops.mount import MountedNode
-
-__all__ = ["App"]
 
 
 class App(

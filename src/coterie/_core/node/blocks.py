@@ -1,7 +1,5 @@
 """Which blocks a node or a connection runs, and in which order they start."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from operator import attrgetter
 
@@ -15,8 +13,6 @@ from ..sql.connector import Connectors
 from ..tasks.block import WorkflowBlock, definitions_of
 from .extensions import Extensible
 from .lifespans import LifespanBlock
-
-__all__ = ["blocks_of", "blocks_of_process"]
 
 
 def blocks_of(app: Extensible) -> list[type[Block]]:

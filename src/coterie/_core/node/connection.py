@@ -1,7 +1,5 @@
 """Connects to a cluster as a client that makes calls and reads data, but runs no work."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import logging
@@ -23,8 +21,6 @@ from .default_engine import with_default_engine
 from .extensions import Extensible
 from .settings import resolve
 from .status import NodeStatus, node_statuses
-
-__all__ = ["Connection", "connect", "connect_implicitly"]
 
 _log = logging.getLogger("coterie.node")
 

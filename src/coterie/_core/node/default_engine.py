@@ -4,8 +4,6 @@ The relay moves committed rows out of those databases. So if one of them is on a
 silently be a local file, which a container loses at its next deployment.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from pathlib import Path
 
@@ -13,8 +11,6 @@ from ..errors import InvalidConfiguration
 from ..kernel.declarations import Declarations
 from ..kernel.settings.config import NodeConfig
 from ..sql.connector import Connectors, Dialect
-
-__all__ = ["default_engine_source", "default_file", "require_engine", "with_default_engine"]
 
 
 def with_default_engine(app: Declarations, config: NodeConfig) -> NodeConfig:

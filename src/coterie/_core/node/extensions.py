@@ -1,12 +1,10 @@
 """Extensions, which are blocks that are defined outside the core, and how an app adds them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack
 from pathlib import Path
-from typing import TYPE_CHECKING, ClassVar, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, ClassVar, NamedTuple
 
 from ..errors import InvalidConfiguration
 from ..kernel.declarations import Declarations
@@ -22,8 +20,6 @@ from ..ports.tls import Credentials
 if TYPE_CHECKING:
     from coterie._ops.doctor import DoctorCheck, Facts, Finding
     from coterie._ops.http import Gateway, HttpListener, Route
-
-__all__ = ["Extensible", "Extension", "Network", "OpenEngines", "OpenedEngines", "extensions_of"]
 
 
 class OpenedEngines(NamedTuple):
@@ -42,7 +38,7 @@ class Network(NamedTuple):
     credentials: Credentials | None = None
 
 
-OpenEngines: TypeAlias = Callable[[AsyncExitStack], Awaitable[OpenedEngines]]
+type OpenEngines = Callable[[AsyncExitStack], Awaitable[OpenedEngines]]
 """A function that opens a node's engines, and registers their cleanup on the given stack."""
 
 

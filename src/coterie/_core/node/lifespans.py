@@ -1,22 +1,16 @@
 """Implements `@app.lifespan`: resources that each node opens at startup and closes at shutdown."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, contextmanager
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from ..concurrency.synchronous import in_thread
 from ..concurrency.threads import run_in_own_thread
 from ..errors import InvalidConfiguration
 from ..kernel.declarations import Declarations
 from ..kernel.runtime import Block, Runtime
-
-__all__ = ["LifespanBlock", "LifespanDeclarations"]
-
-F = TypeVar("F", bound=Callable[[], AsyncIterator[object] | Iterator[object]])
 
 
 class _Lifespan(NamedTuple):
@@ -27,7 +21,7 @@ class _Lifespan(NamedTuple):
 class LifespanDeclarations(Declarations):
     """The part of `App` that provides `@app.lifespan`."""
 
-    def lifespan(self, function: F, /) -> F:
+    def lifespan[F: Callable[[], AsyncIterator[object] | Iterator[object]]](self, function: F, /) -> F:
         """Declare a generator that opens pools, clients or models, yields once, and closes them.
 
         Each node runs the generator up to the `yield` before it takes any work, and does not start if that

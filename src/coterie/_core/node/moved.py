@@ -1,9 +1,7 @@
 """Serves data that was copied from another engine, with versions that continue from the source's."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine
-from typing import Any, TypeAlias
+from typing import Any
 
 import msgspec
 from msgspec.structs import replace
@@ -15,10 +13,7 @@ from ..ports.store import ABSENT, ChangeBatch, Check, Commit, Entry, Page, Put, 
 from ..sql.engine_record import engine_id_key
 from ..storage.versions import markers_prefix, move_key
 
-__all__ = ["Ends", "Move", "MovedStore", "is_engine_metadata", "read_move", "serve_moved", "write_move"]
-
-
-Ends: TypeAlias = dict[str, list[tuple[int, int]]]
+type Ends = dict[str, list[tuple[int, int]]]
 """The end offsets of the copy in each partition of each topic: see `MovedLog`."""
 
 

@@ -1,15 +1,11 @@
 """Serves topics that were copied from another engine: events keep their offsets and times."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from typing import Any
 
 from ..ports import Log, Store
 from ..ports.log import Bounds, LogGuarantees, Record, Segment, Stored
 from .moved import MovedStore, read_move
-
-__all__ = ["MovedLog", "copied", "original", "serve_moved_log"]
 
 _HEADER = "coterie-moved"
 

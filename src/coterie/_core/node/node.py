@@ -1,7 +1,5 @@
 """Runs an app as one member of a cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Sequence
@@ -25,7 +23,6 @@ if TYPE_CHECKING:
     from coterie._ops.http import Gateway, GatewayConfig
     from coterie._ops.node import NodeHttp, NodeMetrics
 
-__all__ = ["Node"]
 
 _log = logging.getLogger("coterie.node")
 

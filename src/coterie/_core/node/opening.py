@@ -3,8 +3,6 @@
 `Node.start` and `connect` import this module late, so that declaring an app loads no engines or blocks.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Callable, Iterable
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
@@ -28,8 +26,6 @@ from .engines import check_guarantees, open_checked_engines
 from .extensions import Extensible, Network, OpenedEngines, OpenEngines
 from .settings import configured
 
-__all__ = ["open_runtime"]
-
 
 @asynccontextmanager
 async def open_runtime(
@@ -44,7 +40,7 @@ async def open_runtime(
     observers: Iterable[Observer] = (),
     timeout_s: float | None = None,
     fail: Callable[[CoterieError], None] = lambda _error: None,
-) -> AsyncGenerator[Runtime, None]:
+) -> AsyncGenerator[Runtime]:
     """Open the engines and blocks of `app` so that its handles work, and close them on exit.
 
     A process that `serves` answers HTTP, even if it is not a `node`. Given `ports` stay open. Raises

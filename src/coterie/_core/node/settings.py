@@ -4,8 +4,6 @@ The order of precedence is command line, environment, `coterie.toml`, default. `
 prints the outcome.
 """
 
-from __future__ import annotations
-
 import codecs
 import dataclasses
 import logging
@@ -35,8 +33,6 @@ from ..ports.logins import LOGIN_SOURCES, login_of_url
 from ..ranges import check_known
 from .default_engine import with_default_engine
 from .extensions import Extensible, Extension
-
-__all__ = ["Setting", "all_options", "apps_in_file", "configured", "settings_of"]
 
 _log = logging.getLogger("coterie")
 

@@ -1,7 +1,5 @@
 """Starts a node during an outage. A process that exited instead would be restarted later and later."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable
@@ -9,8 +7,6 @@ from collections.abc import Callable
 from ..concurrency.background import backoff_s, wait_at_most
 from ..errors import Unavailable
 from .node import Node
-
-__all__ = ["start_despite_outage"]
 
 _log = logging.getLogger("coterie.node")
 

@@ -1,7 +1,5 @@
 """The status that a node reports to `coterie status` and to other nodes."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec
@@ -10,15 +8,6 @@ from ..cluster.members import members_of
 from ..cluster.membership import Member
 from ..cluster.node_requests import NodeRequest
 from ..kernel.runtime import Runtime
-
-__all__ = [
-    "FACTS",
-    "DetectionStatus",
-    "NodeFacts",
-    "NodeStatus",
-    "node_statuses",
-    "status_of",
-]
 
 
 class DetectionStatus(msgspec.Struct, frozen=True, kw_only=True):
@@ -82,7 +71,7 @@ def status_of(member: Member, facts: NodeFacts) -> NodeStatus:
     """Return the status of a node that responded, without facts if this version cannot read them."""
     try:
         _ = facts.members, facts.detection
-    except (LookupError, TypeError, ValueError, msgspec.DecodeError):
+    except LookupError, TypeError, ValueError, msgspec.DecodeError:
         why = f"its response cannot be decoded; it runs Coterie {facts.version}"
         return NodeStatus(member=member, facts=None, error=why)
     return NodeStatus(member=member, facts=facts)

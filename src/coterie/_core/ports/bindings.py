@@ -1,18 +1,12 @@
 """A node's registry of the runtime objects that it has built for its app, looked up by type."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from threading import get_ident
-from typing import TypeAlias, TypeVar, cast
+from typing import cast
 
 from ..errors import InvalidArgument, NotRunning
 
-__all__ = ["Bindings", "Key"]
-
-T = TypeVar("T")
-
-Key: TypeAlias = type[T] | tuple[type[T], object]
+type Key[T] = type[T] | tuple[type[T], object]
 """A type, or a pair of a type and a declaration.
 
 `Runs` finds the node's only `Runs`. `(MapBinding, stock)` finds the `MapBinding` for the declaration
@@ -30,10 +24,10 @@ class Bindings:
         self._refusals: dict[object, Callable[[], Exception]] = {}
         self._thread = get_ident()
 
-    def __setitem__(self, key: Key[T], value: T) -> None:
+    def __setitem__[T](self, key: Key[T], value: T) -> None:
         self._entries[key] = value
 
-    def __getitem__(self, key: Key[T]) -> T:
+    def __getitem__[T](self, key: Key[T]) -> T:
         """Return the entry. If there is none, raise the error registered by `refuse`, or `NotRunning`."""
         if (found := self._entries.get(key)) is not None:
             return cast("T", found)
@@ -45,7 +39,7 @@ class Bindings:
             )
         raise NotRunning(f"no running node has a {key.__name__}")
 
-    def get(self, key: Key[T]) -> T | None:
+    def get[T](self, key: Key[T]) -> T | None:
         """Return the entry. If there is none, raise the error registered by `refuse`, or return None."""
         found = self._entries.get(key)
         if found is None:

@@ -5,11 +5,7 @@ and this port. Measure durations with `monotonic`. `time` is only for display an
 use it to decide ordering or ownership.
 """
 
-from __future__ import annotations
-
 from typing import Protocol
-
-__all__ = ["Clock"]
 
 
 class Clock(Protocol):

@@ -5,15 +5,13 @@ to get the object that the current node has built for it. This lets several node
 and in the simulator.
 """
 
-from __future__ import annotations
-
 import asyncio
 import decimal
 from collections.abc import Awaitable, Coroutine, Generator, Mapping
 from contextlib import contextmanager
 from contextvars import Context, ContextVar, Token, copy_context
 from functools import lru_cache
-from typing import Any, Protocol, TypeAlias, TypeVar
+from typing import Any, Protocol
 
 import msgspec
 
@@ -21,34 +19,7 @@ from ..errors import NotRunning, Outcome, outcome_of
 from .bindings import Bindings
 from .store import Check, Fence
 
-__all__ = [
-    "CURRENT",
-    "Call",
-    "Caller",
-    "Carrier",
-    "Isolated",
-    "Metadata",
-    "Principal",
-    "RunInfo",
-    "Scope",
-    "acting",
-    "bound",
-    "context_of",
-    "current",
-    "enter",
-    "is_detached",
-    "leave",
-    "marking_acted",
-    "own_context",
-    "principal_in",
-    "refuse_lost_context",
-    "request_id_in",
-    "trace_in",
-]
-
-T = TypeVar("T")
-
-Carrier: TypeAlias = dict[str, str]
+type Carrier = dict[str, str]
 """The context that work inherits from the code that caused it: trace, principal and request id.
 
 Calls send the carrier, and runs and outbox rows store it, without interpreting it. The trace consists of the
@@ -288,7 +259,7 @@ def current() -> Call:
         ) from None
 
 
-def bound(kind: type[T], handle: object) -> T:
+def bound[T](kind: type[T], handle: object) -> T:
     """Return the object of type `kind` that the current node has built for `handle`.
 
     Raises `NotRunning` if there is none.
@@ -304,7 +275,7 @@ def own_context() -> Context:
     return context
 
 
-class Isolated(Generator[Any, Any, T]):
+class Isolated[T](Generator[Any, Any, T]):
     """Awaits the coroutine `work` in a copy of the current context, without creating a task."""
 
     def __init__(self, work: Coroutine[Any, Any, T]) -> None:
@@ -328,7 +299,7 @@ class Isolated(Generator[Any, Any, T]):
         return self._context.run(self.work.throw, *error)
 
 
-async def acting(change: Awaitable[T]) -> T:
+async def acting[T](change: Awaitable[T]) -> T:
     """Await `change` and mark the current call as `acted`, unless the change certainly had no effect."""
     call = current()
     call.changing += 1
@@ -340,7 +311,7 @@ async def acting(change: Awaitable[T]) -> T:
 
 
 @contextmanager
-def marking_acted(call: Call) -> Generator[None, None, None]:
+def marking_acted(call: Call) -> Generator[None]:
     """Mark `call` as `acted` after the `with` block, unless the block certainly had no effect."""
     try:
         yield

@@ -1,7 +1,5 @@
 """An engine as the node sees it: a bundle of ports that is opened by URL."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Collection
 from typing import Protocol, runtime_checkable
@@ -16,26 +14,6 @@ from .log import Log, LogGuarantees
 from .store import Store, StoreGuarantees
 from .usage import ConnectionUsage
 from .wire import WireGuarantees
-
-__all__ = [
-    "UPGRADE_THROUGH_0_3",
-    "DescribeEngine",
-    "Engine",
-    "EngineDescriptor",
-    "Guarantees",
-    "HasClock",
-    "HasConnectionPool",
-    "HasFailovers",
-    "HasLifelines",
-    "HasSequences",
-    "Lifeline",
-    "OpenEngine",
-    "SchemaMigrations",
-    "SchemaPlan",
-    "format_hint",
-    "mask_url",
-    "skipped_release_hint",
-]
 
 _HOST = r"(?:[\w.%-]*+|\[[\w:.%]++\])(?::\d++)?"
 _URL = re.compile(rf"(?:[^/?#]*@)?(?P<place>{_HOST}(?:,{_HOST})*+(?:/[^?#@=]*+)?)(?:[?#][^@]*+)?")

@@ -1,10 +1,6 @@
 """The `Entropy` port, from which Coterie gets all random numbers and identifiers."""
 
-from __future__ import annotations
-
 from typing import Protocol
-
-__all__ = ["Entropy"]
 
 
 class Entropy(Protocol):

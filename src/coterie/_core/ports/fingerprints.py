@@ -4,13 +4,9 @@ Messages have the same fingerprint if their first 200 characters differ only in 
 and they name the same HTTP status. The expressions must mean the same in Python and in PostgreSQL.
 """
 
-from __future__ import annotations
-
 import re
 from functools import lru_cache
 from hashlib import sha256
-
-__all__ = ["COMPARED_CHARS", "HTTP_STATUS", "ID", "MAX_FINGERPRINTS", "STATUS_CODE", "fingerprint_of"]
 
 COMPARED_CHARS = 200
 ID = "[A-Za-z_.+-]*[0-9@][A-Za-z0-9@_.+-]*"

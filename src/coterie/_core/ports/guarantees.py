@@ -4,11 +4,7 @@ The consistency levels follow Viotti and Vukolić, "Consistency in Non-Transacti
 Systems" (2016).
 """
 
-from __future__ import annotations
-
 import enum
-
-__all__ = ["Consistency", "Durability", "SharingScope"]
 
 
 class _Ordered(enum.IntEnum):

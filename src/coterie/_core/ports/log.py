@@ -13,8 +13,6 @@ A conformance suite checks the contract:
 * After `trim` has returned, no client can read the trimmed records.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Protocol
 
@@ -23,21 +21,6 @@ import msgspec
 from ..errors import InvalidArgument, NotFound, TooLarge
 from .guarantees import Durability, SharingScope
 from .store import validate_key
-
-__all__ = [
-    "Bounds",
-    "Log",
-    "LogGuarantees",
-    "Record",
-    "Segment",
-    "Stored",
-    "clamp_offset",
-    "no_partition",
-    "validate_limit",
-    "validate_partition",
-    "validate_records",
-    "validate_topic",
-]
 
 
 class Record(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=False):
@@ -184,7 +167,7 @@ def validate_partition(topic: str, partition: int) -> None:
     """Raise `InvalidArgument` for an invalid topic name, or `NotFound` for an impossible partition number."""
     try:
         topic.encode()
-    except (AttributeError, UnicodeEncodeError):
+    except AttributeError, UnicodeEncodeError:
         raise InvalidArgument(f"a topic's name must be a str of valid Unicode, got {topic!r}") from None
     if type(partition) is not int or not 0 <= partition < 2**31:
         raise NotFound(f"a partition number must be at least 0, got {partition!r}")

@@ -4,12 +4,8 @@ Engines are named by plain URLs throughout Coterie. So the code that has derived
 registers that source here, and the engine asks it before each new connection.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from urllib.parse import parse_qsl, unquote, urlsplit
-
-__all__ = ["LOGIN_SOURCES", "LoginSource", "login_in", "login_of_url"]
 
 LoginSource = Callable[[], Mapping[str, str]]
 """A blocking function that returns the current `user` and `password`. It omits those that it lacks."""

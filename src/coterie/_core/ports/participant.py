@@ -5,23 +5,11 @@ branch is prepared, the database can commit it whatever happens, and holds its l
 roll back. A branch in the Store's own database does not need to be prepared: see `HostingStore`.
 """
 
-from __future__ import annotations
-
 from contextlib import AbstractAsyncContextManager
 from typing import Any, Protocol, runtime_checkable
 
 from .entropy import Entropy
 from .store import Commit, Store
-
-__all__ = [
-    "Branch",
-    "HostedCommit",
-    "HostingStore",
-    "OpenParticipant",
-    "Participant",
-    "SqlConnection",
-    "is_host",
-]
 
 
 class SqlConnection(Protocol):

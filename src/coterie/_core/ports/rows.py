@@ -5,14 +5,10 @@ the higher number wins. A removal also has a number, and wins a tie. So writes m
 or out of order.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
-from typing import Protocol, TypeAlias
+from typing import Protocol
 
-__all__ = ["OpenRows", "Row", "Rows"]
-
-Row: TypeAlias = tuple[bytes, int, int, bytes]
+type Row = tuple[bytes, int, int, bytes]
 """A path, a writer, a number, and the content."""
 
 

@@ -25,8 +25,6 @@ A conformance suite checks the contract:
 * A watch eventually shows the latest state of each key, and shows the changes of a commit together.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from types import TracebackType
@@ -36,31 +34,6 @@ import msgspec
 
 from ..errors import InvalidArgument, TooLarge
 from .guarantees import Consistency, Durability, SharingScope
-
-__all__ = [
-    "ABSENT",
-    "Change",
-    "ChangeBatch",
-    "Check",
-    "Commit",
-    "Entry",
-    "Fence",
-    "KeyRange",
-    "Page",
-    "Put",
-    "RemembersFailure",
-    "Store",
-    "StoreGuarantees",
-    "Watch",
-    "max_keys_of",
-    "validate_commit",
-    "validate_key",
-    "validate_prefix",
-    "validate_scan",
-    "validate_ttl",
-    "version_of",
-    "version_offset",
-]
 
 ABSENT = 0
 """The version of a key that has no entry."""

@@ -1,14 +1,10 @@
 """The `Credentials` port: the certificate that a Wire presents, and the peers that it accepts."""
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Callable
 from typing import Protocol
 
 import msgspec
-
-__all__ = ["Certificate", "Contexts", "Credentials", "strict_tls"]
 
 
 def strict_tls(context: ssl.SSLContext) -> ssl.SSLContext:

@@ -1,13 +1,9 @@
 """Optional reporting of how full an engine's queues and pools are."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple, Protocol, runtime_checkable
 
 import msgspec
-
-__all__ = ["ConnectionUsage", "HasQueues", "Usage", "queues_of"]
 
 
 class Usage(msgspec.Struct, frozen=True, array_like=True, gc=False):

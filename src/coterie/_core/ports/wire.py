@@ -15,8 +15,6 @@ A conformance suite checks the contract:
 * A malformed or oversized frame closes its own connection, with a reason, and affects no other connection.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine
 from typing import Any, Protocol
 
@@ -100,7 +98,7 @@ class Handlers(msgspec.Struct, frozen=True, kw_only=True):
 
     request: Callable[[Request], Coroutine[Any, Any, bytes]]
     """Handles a request. The Wire may run the coroutine inline, or cancel it before its first step."""
-    stream: Callable[[Request], AsyncGenerator[bytes, None]]
+    stream: Callable[[Request], AsyncGenerator[bytes]]
     """Handles a request for a stream. The Wire closes the generator when the caller goes away."""
     datagram: Callable[[bytes, str], None] | None = None
     """Handles a datagram, given its body and the sender's address. Must not raise or block."""

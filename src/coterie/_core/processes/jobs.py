@@ -1,7 +1,5 @@
 """The messages between a node and its worker processes. Functions are sent by name, never pickled."""
 
-from __future__ import annotations
-
 import inspect
 import struct
 import sys
@@ -17,20 +15,6 @@ from ..effects.error_registry import ErrorRegistry
 from ..effects.selection import ErrorClasses
 from ..errors import InvalidConfiguration, Outcome
 from ..ports.context import Metadata, RunInfo
-
-__all__ = [
-    "JOBS",
-    "MAX_BYTES",
-    "NUMBER",
-    "RUNNING_JOB",
-    "SLICE_S",
-    "Job",
-    "JobReply",
-    "JobRequest",
-    "WorkerProgram",
-    "WorkerStep",
-    "framed",
-]
 
 MAX_BYTES = 16 * 1024 * 1024
 """The size limit for the arguments of a call, and for its result."""

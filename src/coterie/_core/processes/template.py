@@ -5,8 +5,6 @@ response is the worker's process id. Any other number is the process id of a wor
 that worker's exit code.
 """
 
-from __future__ import annotations
-
 import ctypes
 import importlib
 import importlib.util
@@ -49,8 +47,6 @@ from .jobs import (
     WorkerProgram,
     framed,
 )
-
-__all__ = ["main", "reply_to"]
 
 _SCRIPT = "__coterie_main__"
 """The name under which the node's main module is imported, so that its `__main__` guard does not run."""

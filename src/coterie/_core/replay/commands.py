@@ -1,10 +1,8 @@
 """The calls that the body of a workflow can wait for. A call only describes work; the run executes it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine
 from copy import deepcopy
-from typing import Any, Protocol, TypeAlias, TypeVar
+from typing import Any, Protocol
 
 import msgspec
 
@@ -14,21 +12,7 @@ from ..effects.retry import Retry
 from ..errors import InvalidArgument, Outcome
 from ..runs.causes import Cause
 
-__all__ = [
-    "Arguments",
-    "Coro",
-    "Recorded",
-    "ResultCodec",
-    "SignalType",
-    "SleepCall",
-    "StepCall",
-    "UndoCall",
-    "WaitCall",
-    "digest",
-]
-
-R = TypeVar("R")
-Coro: TypeAlias = Coroutine[Any, Any, R]
+type Coro[R] = Coroutine[Any, Any, R]
 """A coroutine. Type checkers report a coroutine that is never awaited, but not an `Awaitable`."""
 
 
@@ -128,7 +112,7 @@ class WaitCall(msgspec.Struct, frozen=True, eq=False):
     timeout_s: float | None
 
 
-Recorded: TypeAlias = StepCall | SleepCall | WaitCall | UndoCall
+type Recorded = StepCall | SleepCall | WaitCall | UndoCall
 """Any call that ends with a record in the journal."""
 
 

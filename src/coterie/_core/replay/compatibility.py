@@ -1,7 +1,5 @@
 """Checks a recorded run against the current code, without executing any step."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import partial
 from typing import Any
@@ -18,8 +16,6 @@ from .body import Continue
 from .commands import Recorded
 from .definition import WorkflowDefinition
 from .replayer import Replayer
-
-__all__ = ["Replayed", "dry_replayer", "replay"]
 
 
 class Replayed(msgspec.Struct):

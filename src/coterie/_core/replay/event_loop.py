@@ -7,8 +7,6 @@ therefore always lead to the same state, which is what makes a replay possible.
 It uses the four functions that Python documents in "Extending asyncio" for third-party loops and tasks.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import logging
@@ -18,15 +16,10 @@ from collections.abc import AsyncGenerator, Callable, Coroutine, Generator
 from concurrent.futures import Executor
 from contextlib import contextmanager, suppress
 from contextvars import Context, ContextVar, copy_context
-from typing import Any, Never, TypeVar, TypeVarTuple
+from typing import Any, Never
 
 from ..concurrency.patches import freeze_garbage_at_exit
 from ..runs.exceptions import MustPark
-
-__all__ = ["DeterministicLoop", "HeldFuture", "Timer", "Unloaded", "inline_threads"]
-
-T = TypeVar("T")
-Ts = TypeVarTuple("Ts")
 
 _log = logging.getLogger("coterie.workflows")
 
@@ -52,7 +45,7 @@ _IS_INLINE: ContextVar[bool] = ContextVar("coterie_inline_threads", default=Fals
 
 
 @contextmanager
-def inline_threads() -> Generator[None, None, None]:
+def inline_threads() -> Generator[None]:
     """In the body of a workflow, call functions directly that a library would send to a thread.
 
     They become part of the body, so each replay calls them again: they must be quick, deterministic and free
@@ -82,7 +75,7 @@ class _Future(asyncio.Future[Any]):
         return self._serial
 
 
-class _Task(asyncio.Task[T]):
+class _Task[T](asyncio.Task[T]):
     def __init__(self, coroutine: Coroutine[Any, Any, T], loop: DeterministicLoop, **options: Any) -> None:
         self._serial = next(loop.task_serials)
         super().__init__(coroutine, loop=loop, **options)
@@ -193,7 +186,7 @@ class DeterministicLoop(_WithoutIO):
 
     # Methods for the loop's owner.
 
-    def advance(self, to: float, action: Callable[[*Ts], object], *args: *Ts) -> None:
+    def advance[*Ts](self, to: float, action: Callable[[*Ts], object], *args: *Ts) -> None:
         """Move the clock, call `action` with this as the running loop, and then run until all tasks wait."""
         self._now = max(self._now, to)
         outer, hooks = _get_running_loop(), sys.get_asyncgen_hooks()
@@ -344,7 +337,7 @@ class DeterministicLoop(_WithoutIO):
     ) -> Timer:
         return self.call_at(self._now + delay, callback, *args, context=context)
 
-    def create_task(  # type: ignore[override]
+    def create_task[T](  # type: ignore[override]
         self, coro: Coroutine[Any, Any, T], *, context: Context | None = None, **options: object
     ) -> asyncio.Task[T]:
         context = copy_context() if context is None else context
@@ -353,7 +346,7 @@ class DeterministicLoop(_WithoutIO):
         task.add_done_callback(self._on_task_done)
         return task
 
-    def run_in_executor(
+    def run_in_executor[*Ts, T](
         self, executor: Executor | None, func: Callable[[*Ts], T], *args: *Ts
     ) -> asyncio.Future[T]:
         if not _IS_INLINE.get():

@@ -1,11 +1,7 @@
 """Tracks the errors that steps raise in a body, to tell which steps have failed its run. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
-
-__all__ = ["StepFailures"]
 
 
 class _Failure(NamedTuple):

@@ -6,12 +6,8 @@ concurrently, and a record waits only for the commits with lower numbers. If one
 crash, the body has not seen any later record yet, and the number simply stays unused.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict
-
-__all__ = ["Order"]
 
 
 class Order:

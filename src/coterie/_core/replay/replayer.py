@@ -1,7 +1,5 @@
 """Replays a run's records into a body, and checks that they match the body's calls. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 
 from ..effects import StepRecord, deserialize_error
@@ -13,8 +11,6 @@ from ..runs.journal import CANCEL, UNDO, StepDetail, read_detail, step_numbers
 from ..runs.state import RunRecord
 from .body import Body
 from .commands import Recorded, StepCall, UndoCall, WaitCall
-
-__all__ = ["Replayer"]
 
 _UNFINISHED_STEP_ADVICE = (
     "It had only begun, but may have had an effect. Restore the code or the item, and retry. In a new "

@@ -1,7 +1,5 @@
 """Finds the calls that have failed a run, at which a retry would continue. No I/O."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
@@ -9,8 +7,6 @@ from typing import NamedTuple
 from ..effects import StepRecord
 from ..runs.journal import CANCEL, TIMER, UNDO, StepDetail, read_detail
 from .body import Body
-
-__all__ = ["RetryPoint", "find_retry_point", "undos_since"]
 
 _CLEANED_UP = "has run steps after its failure, as in an `except` block, and they may have undone others"
 _READ_THE_CLOCK = "has called now() after a step failed, so a retry may repeat later steps with another time"

@@ -1,7 +1,5 @@
 """Reads the answers to queries that a run has published. They are stored together, in one entry."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import aclosing
 
@@ -9,8 +7,6 @@ from ..codec import record_decoder
 from .client import Runs
 from .encoding import decode_run
 from .watching import watch_changes
-
-__all__ = ["follow_answer", "read_answer", "read_answers"]
 
 _read_entry = record_decoder(dict[str, bytes], "the answers of a workflow to queries")
 

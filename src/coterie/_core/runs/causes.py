@@ -1,13 +1,9 @@
 """The stored forms of errors: the one that has ended a step or a run, and those that were retried."""
 
-from __future__ import annotations
-
 import msgspec
 
 from ..errors import Outcome, RemoteError
 from ..ports.wire import Failure
-
-__all__ = ["Cause", "FailedAttempt", "clipped", "with_attempt", "without_tracebacks"]
 
 _MAX_DETAIL_BYTES = 32 * 1024
 _MAX_TEXT = 4000

@@ -1,7 +1,5 @@
 """`Runs`: a process's access to the stored runs of its app. The other modules here take it as an argument."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -35,8 +33,6 @@ from .queues import TICKS, Queue, run_queues_of
 from .state import RunRecord, StoredRun
 from .storage import RunStorage
 from .table_storage import TableStorage, open_storage
-
-__all__ = ["Runs", "StillEnding", "caller", "check_cleaned_up", "is_caller", "run_not_found"]
 
 
 class StartOutbox(Protocol):
@@ -202,7 +198,7 @@ class Runs:
             version = await draft.commit(step, result, always=step.keeps_answers)
         except Fenced:
             raise
-        except (Conflict, LeaseLost):
+        except Conflict, LeaseLost:
             return None
         draft.notify()
         return version

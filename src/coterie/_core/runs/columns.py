@@ -4,8 +4,6 @@ Nodes use the columns only to find runs. They read values from the record, so a 
 cannot hold is only approximated here.
 """
 
-from __future__ import annotations
-
 import re
 from functools import lru_cache
 from typing import NamedTuple
@@ -21,17 +19,6 @@ from .keys import RunKeys
 from .payloads import is_verbatim
 from .ready_queues import Need, ReadyQueue, rank_of
 from .state import LATEST, RunRecord, Status
-
-__all__ = [
-    "OPAQUE",
-    "RunError",
-    "arguments_as_json",
-    "class_name",
-    "columns_of",
-    "describe_run",
-    "error_of",
-    "visible_arguments",
-]
 
 OPAQUE = "~opaque"
 """The name of an argument that is never shown, such as the encoded message of a Celery task."""
@@ -153,7 +140,7 @@ def arguments_as_json(arguments: bytes) -> msgspec.Raw | None:
         return None
     try:
         json = msgspec.json.encode(visible_arguments(arguments))
-    except (TypeError, ValueError, RecursionError, msgspec.MsgspecError):  # Such as a tuple as a key.
+    except TypeError, ValueError, RecursionError, msgspec.MsgspecError:  # Such as a tuple as a key.
         return None
     if len(json) > _MAX_SHOWN_BYTES:
         return None

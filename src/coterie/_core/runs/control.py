@@ -1,7 +1,5 @@
 """Cancels, terminates or deletes a run. None of this needs a node. For `retry`, see `tasks/recovery.py`."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from functools import partial
@@ -22,8 +20,6 @@ from .ending import end_run
 from .stalls import RunStalls
 from .state import RunRecord, Status
 from .writer import RunWriter
-
-__all__ = ["cancel", "delete", "terminate"]
 
 _TERMINATE_S = 60.0
 _PARTS_PER_PAGE = 8

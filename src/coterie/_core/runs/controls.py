@@ -4,8 +4,6 @@ All changes of an app are one entry of the Store. A node reads it before its fir
 so a claim costs no more than before.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Mapping
@@ -22,8 +20,6 @@ from ..storage.contention import Attempts
 from ..storage.reading import follow
 from .queues import Queue, served_as
 from .state import encode
-
-__all__ = ["Controls", "Limits", "QueueControls"]
 
 _log = logging.getLogger("coterie.workflows")
 

@@ -4,8 +4,6 @@ Writing that to the run's record would change its version, and so fence off the 
 delay is therefore an entry of its own, which is deleted with the journal at the latest.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from ..codec import record_decoder
@@ -16,8 +14,6 @@ from ..storage.reading import read_all
 from .causes import FailedAttempt
 from .client import Runs
 from .state import RunRecord, Status, encode
-
-__all__ = ["Delay", "DelayedStep", "backoff_keys", "end_backoffs", "put_delay", "read_delays"]
 
 
 class Delay(NamedTuple):

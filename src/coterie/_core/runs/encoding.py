@@ -4,8 +4,6 @@ The value is the run's record. A table that claims runs cannot change their reco
 the arguments of `transitions.claim` in front. Whoever reads the value then applies that transition.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping
 from functools import lru_cache
@@ -15,8 +13,6 @@ from ..codec import record_decoder
 from ..errors import CorruptData
 from . import transitions
 from .state import RunRecord, encode
-
-__all__ = ["apply_note", "claim_note", "decode_readable", "decode_run"]
 
 _log = logging.getLogger("coterie.workflows")
 

@@ -1,7 +1,5 @@
 """The internal exceptions with which a node stops working on a run that has not ended."""
 
-__all__ = ["AwaitsFix", "MustPark", "RunSuspended"]
-
 
 class MustPark(BaseException):
     """Parks the run, because a person must intervene. The message says why, and what to do.

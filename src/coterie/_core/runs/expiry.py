@@ -4,8 +4,6 @@ The timers in `worker/scheduler.py` call `time_out`. No node deletes finished ru
 under a lease from `retention_of`, and the engine deletes them when that lease ends.
 """
 
-from __future__ import annotations
-
 from ..errors import DeadlineExceeded
 from ..ports.wire import to_failure
 from ..storage.retention import Retention
@@ -15,8 +13,6 @@ from .client import Runs
 from .external_pool import ExternalPool
 from .ready_queues import EXTERNAL
 from .state import RunRecord, Status
-
-__all__ = ["has_timed_out", "retention_of", "time_out"]
 
 
 def has_timed_out(run: RunRecord, now: float) -> bool:

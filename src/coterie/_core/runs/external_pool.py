@@ -1,10 +1,6 @@
 """The room for tasks that another program executes for a node, as Celery's worker does."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
-
-__all__ = ["ExternalPool"]
 
 
 class ExternalPool:

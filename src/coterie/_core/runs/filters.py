@@ -1,7 +1,5 @@
 """The one filter by which runs are listed, counted and changed, and the order of its results. No I/O."""
 
-from __future__ import annotations
-
 import math
 import re
 from base64 import urlsafe_b64decode, urlsafe_b64encode
@@ -20,8 +18,6 @@ from .columns import arguments_as_json, class_name, error_of
 from .options import check_attributes
 from .queues import served_as
 from .state import RunRecord, Status
-
-__all__ = ["Cursor", "Filter", "RunFilter", "is_empty", "parse_filter"]
 
 _DURATION = re.compile(r"(\d+(?:\.\d+)?)([smhd])")
 _FINGERPRINTS = re.compile(r"[0-9a-f]{8}|(-[0-9a-f]{8})+")

@@ -1,7 +1,5 @@
 """Forks a run: starts a new run that reuses the results of its first steps."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 
@@ -16,8 +14,6 @@ from .client import Runs
 from .history import read_history
 from .journal import CANCEL, UNDO, read_detail, step_numbers
 from .state import RunRequest, encode, path_of
-
-__all__ = ["fork"]
 
 
 async def fork(runs: Runs, path: str, step: str = "", id_: str = "") -> str:

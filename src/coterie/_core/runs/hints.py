@@ -1,7 +1,5 @@
 """Notifies nodes of work. A hint that is lost only delays the work until the next poll."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 
@@ -14,8 +12,6 @@ from .ready_queues import Need, ReadyQueue
 from .state import RunRecord, Status
 from .storage import RunStorage
 from .table_storage import TableStorage
-
-__all__ = ["POLL_S", "RUN_CHANGED", "RUN_READY", "TIMER_SET", "RunHints"]
 
 RUN_READY = "ready"
 """The hint that `<ready queue>/<workflow>` has a run. Its text is the id of the node that goes first."""

@@ -1,7 +1,5 @@
 """Reads what a run has done so far, from its record and the pages of its journal."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import NamedTuple
 
@@ -16,18 +14,6 @@ from .journal import TASK_STEP, UNDO, StepDetail, ordered_records, read_detail, 
 from .keys import RunKeys
 from .payloads import Payloads, is_verbatim
 from .state import RunRecord, Status, encode
-
-__all__ = [
-    "RunHistory",
-    "StoredJournal",
-    "has_undone_itself",
-    "last_step_at",
-    "load_journal",
-    "load_journal_from",
-    "read_history",
-    "was_undone",
-    "with_result_loaded",
-]
 
 
 class StoredJournal(NamedTuple):

@@ -3,8 +3,6 @@
 A record is stored under its *position*, which identifies the call (see `replay/positions.py`).
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Callable, Iterable, Mapping
 
@@ -13,22 +11,6 @@ import msgspec
 from ..codec import record_decoder
 from ..effects import StepRecord
 from .causes import Cause, FailedAttempt
-
-__all__ = [
-    "CANCEL",
-    "CHILD",
-    "SIGNAL",
-    "START_SUFFIX",
-    "TASK_STEP",
-    "TIMER",
-    "UNDO",
-    "OnRetry",
-    "StepDetail",
-    "ordered_records",
-    "read_detail",
-    "read_journal",
-    "step_numbers",
-]
 
 START_SUFFIX = "-until"
 """The position suffix of a start record, which says only that a call has begun and gives its deadline."""

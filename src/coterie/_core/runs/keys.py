@@ -5,12 +5,8 @@ of its outputs, and its mailbox. Everything else is under `<app>/runs/`, so that
 changes to it. That includes the index entries of `store_storage.py`.
 """
 
-from __future__ import annotations
-
 from ..codec import text_digest
 from .state import RunRecord
-
-__all__ = ["RunKeys"]
 
 
 class RunKeys:

@@ -4,16 +4,12 @@
 import one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Mapping
 from contextlib import AbstractContextManager
 from typing import Protocol
 
 from .ready_queues import ReadyQueue
 from .state import RunRecord
-
-__all__ = ["LocalWorker"]
 
 
 class LocalWorker(Protocol):

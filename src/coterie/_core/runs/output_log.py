@@ -6,8 +6,6 @@ one watch wakes the readers. Readers then fetch the pages from the Store, so a s
 nothing. When the run ends, the pages are merged into one archive, which expires with the run.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import aclosing
@@ -29,16 +27,6 @@ from .encoding import decode_run
 from .payloads import INLINE_BYTES
 from .state import encode
 from .watching import watch_changes
-
-__all__ = [
-    "OutputRecord",
-    "OutputState",
-    "OutputWriter",
-    "follow_output",
-    "last_items",
-    "read_items",
-    "read_output_state",
-]
 
 _MAX_BYTES = 16 * 1024 * 1024
 _BATCH_S = 0.05
@@ -220,7 +208,7 @@ async def last_items(runs: Runs, path: str, count: int) -> list[OutputRecord]:
     return await read_items(runs, path, state, after=max(0, state.last - count))
 
 
-async def follow_output(runs: Runs, path: str, after: int) -> AsyncGenerator[list[OutputRecord], None]:
+async def follow_output(runs: Runs, path: str, after: int) -> AsyncGenerator[list[OutputRecord]]:
     """Yield the items after the id `after` as they are stored, until the run ends or is parked."""
     async with aclosing(watch_changes(runs, path)) as changes:
         async for change in changes:

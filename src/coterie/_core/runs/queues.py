@@ -1,7 +1,5 @@
 """Queues, declared with `app.queue`, put cluster-wide limits on how many runs are active."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Any
 
@@ -9,17 +7,6 @@ from ..errors import InvalidConfiguration
 from ..kernel.declarations import Declarations, checked_name
 from ..kernel.rate import Rate
 from ..ranges import Range
-
-__all__ = [
-    "DEFAULT",
-    "HIGHEST",
-    "TICKS",
-    "ImplicitQueues",
-    "OwnDeclarations",
-    "Queue",
-    "run_queues_of",
-    "served_as",
-]
 
 DEFAULT = "default"
 """The name that selects runs without a queue in the setting `queues`."""

@@ -1,27 +1,11 @@
 """Ready queues group the queued runs by what they need, and so by which nodes can claim them. No I/O."""
 
-from __future__ import annotations
-
 import enum
 from typing import NamedTuple
 
 from ..cluster.members import Member, MemberState
 from .queues import HIGHEST, served_as
 from .state import RunRecord
-
-__all__ = [
-    "ASYNC",
-    "EXTERNAL",
-    "THREADS",
-    "WORKERS",
-    "Need",
-    "ReadyQueue",
-    "is_workflow_pool",
-    "pool_for",
-    "rank_of",
-    "resumed_pool",
-    "workflow_pool",
-]
 
 # The per-node pools in which a task may need room. These names cannot clash with a queue's name.
 ASYNC = "~async"

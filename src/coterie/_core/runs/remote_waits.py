@@ -1,7 +1,5 @@
 """The journal entry of a step that waits for a run of another app. An extension provides such steps."""
 
-from __future__ import annotations
-
 import re
 from typing import NamedTuple
 from urllib.parse import urlencode
@@ -11,17 +9,6 @@ from ..effects import StepRecord, read_record
 from .client import Runs
 from .state import RunRecord, encode
 from .writer import RunWriter
-
-__all__ = [
-    "REMOTE_SUFFIX",
-    "OtherApps",
-    "RemoteWait",
-    "delete_wait",
-    "describe_remote_run",
-    "describe_wait",
-    "read_wait",
-    "store_wait",
-]
 
 REMOTE_SUFFIX = "-remote/"
 """The suffix of the entry's key. The slash excludes it from replay."""

@@ -1,7 +1,5 @@
 """Finds runs, on either kind of storage."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import aclosing, suppress
 
@@ -11,8 +9,6 @@ from .client import Runs
 from .filters import Filter, RunFilter, parse_filter
 from .state import RunRecord
 from .storage import PAGE, TimedRun
-
-__all__ = ["checked_filter", "due_runs", "find_runs", "read_runs"]
 
 
 async def find_runs(

@@ -5,15 +5,13 @@ commit writes an entry to an index, which is sorted by cause and then by age. Re
 index, so an index entry counts only if the journal confirms it, and readers delete the others.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from contextvars import Context
 from dataclasses import dataclass, field
 from functools import partial
-from typing import NamedTuple, Self, TypeVar
+from typing import NamedTuple, Self
 
 from msgspec.structs import replace
 
@@ -29,10 +27,6 @@ from .journal import CHILD, UNDO
 from .remote_waits import REMOTE_SUFFIX
 from .state import RunRecord, encode
 from .writer import RunWriter
-
-__all__ = ["RunStalls", "StepStall", "has_stalled_step", "oldest_stall_time", "read_stalls", "stalled_runs"]
-
-T = TypeVar("T")
 
 _FOLDER = "stalls/"
 _SHOW_AFTER_S = 10.0
@@ -150,7 +144,7 @@ class RunStalls:
         for position in [each for each in self._steps if each in self._writer.records]:
             await self.end(position)
 
-    async def retry_outages(self, position: str, request: Callable[[], Awaitable[T]]) -> T:
+    async def retry_outages[T](self, position: str, request: Callable[[], Awaitable[T]]) -> T:
         """Like `RunWriter.retry_outages`, for a request to another system than the engine."""
 
         async def attempt() -> T:

@@ -3,8 +3,6 @@
 A start is written into a `Draft`, so it can share a commit with everything else that a transaction does.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from contextlib import suppress
@@ -28,8 +26,6 @@ from .payloads import INLINE_BYTES
 from .ready_queues import pool_for
 from .state import PENDING, Chunk, Parent, Routing, RunRecord, RunRequest, Status, path_of
 from .tracing import trace_start
-
-__all__ = ["Start", "draft_start", "new_record", "start_run"]
 
 _ENDING_POLLS = 15
 """How many times a start checks whether an earlier run has released its id: about five seconds in all."""

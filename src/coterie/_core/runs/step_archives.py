@@ -5,8 +5,6 @@ would continue are first packed into those steps' records, in place of the resul
 expire with the run. After a retry, the next owner unpacks them before it executes anything.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection
 from functools import partial
@@ -23,8 +21,6 @@ from .journal import CHILD, START_SUFFIX, OnRetry, read_detail
 from .payloads import blob_prefix
 from .state import encode
 from .writer import RunWriter
-
-__all__ = ["archive_steps", "child_in", "restore_steps"]
 
 _PUTS_PER_COMMIT = 20
 _BYTES_PER_COMMIT = 128 * 1024

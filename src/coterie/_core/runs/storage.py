@@ -5,11 +5,9 @@ the PostgreSQL engine. In both, a record is read and fenced as an entry of the S
 expires with its lease. Claims depend on a node's room, so each has its own fetcher in the package `worker`.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import AsyncGenerator, Mapping
-from typing import NamedTuple, Protocol, TypeAlias
+from typing import NamedTuple, Protocol
 
 from ..cluster.clock import ClusterClock
 from ..ports.run_table import ErrorGroup, Tally
@@ -18,25 +16,13 @@ from .filters import Filter
 from .ready_queues import ReadyQueue
 from .state import RunRecord, Status
 
-__all__ = [
-    "FIRST_PAGE",
-    "PAGE",
-    "Assignment",
-    "Counts",
-    "Front",
-    "RunStorage",
-    "Slot",
-    "Successes",
-    "TimedRun",
-]
-
 PAGE = 500
 """The most runs that are read or handled in one batch."""
 FIRST_PAGE = 64
 """The size of the first read of timers. Most polls find only a few due timers ahead of many later ones."""
 
 
-Counts: TypeAlias = Counter[tuple[str, Status]]
+type Counts = Counter[tuple[str, Status]]
 """Numbers of runs by status, and by the name of their task or queue."""
 
 
@@ -95,7 +81,7 @@ class RunStorage(Protocol):
         """Return the keys of the entries that have to be deleted together with a record."""
         ...
 
-    def timers(self, clock: ClusterClock) -> AsyncGenerator[list[TimedRun], None]:
+    def timers(self, clock: ClusterClock) -> AsyncGenerator[list[TimedRun]]:
         """Yield pages of the times at which runs wake or time out: at least all due ones and the next."""
         ...
 
@@ -126,7 +112,7 @@ class RunStorage(Protocol):
         """Return how many slots of a queue are occupied."""
         ...
 
-    def find(self, wanted: Filter, page_size: int = PAGE) -> AsyncGenerator[list[RunRecord], None]:
+    def find(self, wanted: Filter, page_size: int = PAGE) -> AsyncGenerator[list[RunRecord]]:
         """Yield pages of the matching runs, in the order of their `Cursor`. A page may be empty."""
         ...
 

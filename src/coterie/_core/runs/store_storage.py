@@ -15,8 +15,6 @@ A run may have further index entries. All are written and deleted in the same co
     tally/<batch>/<first>/<inputs>/<failed>   the run is a chunk of a batch, and has ended
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import Counter, defaultdict
@@ -37,8 +35,6 @@ from .keys import RunKeys
 from .ready_queues import Need, ReadyQueue, rank_of
 from .state import LATEST, ON_TIMER, RunRecord, Status, encode
 from .storage import FIRST_PAGE, PAGE, Assignment, Counts, Front, Slot, Successes, TimedRun
-
-__all__ = ["StoreStorage", "after_all_under", "first_segment", "path_in_index"]
 
 _log = logging.getLogger("coterie.workflows")
 
@@ -198,7 +194,7 @@ class StoreStorage:
 
     # Reading.
 
-    async def timers(self, clock: ClusterClock) -> AsyncGenerator[list[TimedRun], None]:
+    async def timers(self, clock: ClusterClock) -> AsyncGenerator[list[TimedRun]]:
         page = await self._store.scan(self._timers, limit=FIRST_PAGE)
         while page.entries:
             timers = _timed_runs(page.entries)
@@ -271,7 +267,7 @@ class StoreStorage:
 
     # Searching. No index has the runs in the order of their start, so a search reads all candidates.
 
-    async def find(self, wanted: Filter, page_size: int = PAGE) -> AsyncGenerator[list[RunRecord], None]:
+    async def find(self, wanted: Filter, page_size: int = PAGE) -> AsyncGenerator[list[RunRecord]]:
         cursors = [Cursor.of(run) async for page in self._matches(wanted) for run in page]
         cursors.sort(reverse=True)
         for first in range(0, len(cursors), page_size):

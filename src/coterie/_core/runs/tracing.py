@@ -1,14 +1,10 @@
 """Tracing spans for workflows. A run stores its trace context, so it stays in one trace on any node."""
 
-from __future__ import annotations
-
 from ..cluster.claims import Lost
 from ..ports.context import Carrier
 from ..telemetry.tracing import Attributes, Span, child_span, is_tracing, resumed_span
 from .exceptions import RunSuspended
 from .state import RunRecord
-
-__all__ = ["run_span", "step_span", "trace_start"]
 
 _EXPECTED = (RunSuspended, Lost)
 _UNTRACED = Span(None)

@@ -1,7 +1,5 @@
 """The block that runs an app's schedules on a node."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from ..concurrency.background import Background
@@ -12,8 +10,6 @@ from ..locks.coordination import NEEDS
 from .runner import ScheduleRunner
 from .schedule import Schedule
 from .stored import Schedules, StoredRunners
-
-__all__ = ["ScheduleBlock"]
 
 
 class ScheduleBlock(Block):

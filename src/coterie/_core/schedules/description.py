@@ -1,14 +1,10 @@
 """Describe a schedule in English, for people who do not read cron expressions every day."""
 
-from __future__ import annotations
-
 import re
 from functools import lru_cache
 
 from ..ranges import DAY_S
 from .cron import Cron, Every, Timing
-
-__all__ = ["in_words"]
 
 _SUFFIXES = {"1": "st", "2": "nd", "3": "rd"}
 _UNITS = ((86400, "day"), (3600, "hour"), (60, "minute"), (1, "second"))

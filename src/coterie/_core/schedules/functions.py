@@ -1,7 +1,5 @@
 """The internal task that wraps a scheduled function. The task has one run for each tick."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import cast
 
@@ -14,8 +12,6 @@ from ..storage.names import quoted
 from ..tasks.running_step import RunningStep, StepKind
 from ..tasks.task import TaskDefinition
 from .policy import SchedulePolicy
-
-__all__ = ["Tick", "TickTask"]
 
 _KEEP_S = 600.0
 """How long a tick's run is retained after it succeeds. By then its outcome is in the schedule's record."""

@@ -1,15 +1,11 @@
 """The state of an app's schedules: when each is due, which node is running it, and its latest outcomes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import msgspec
 
 from .policy import ScheduleRecord, TickRecord, TickStatus
 from .schedule import Schedule
-
-__all__ = ["ScheduleState", "schedule_states"]
 
 
 class ScheduleState(msgspec.Struct, frozen=True):

@@ -3,8 +3,6 @@
 The decisions themselves are made by `policy.decide`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from contextlib import AbstractAsyncContextManager, nullcontext
@@ -24,8 +22,6 @@ from ..runs.client import Runs
 from ..storage.reading import follow
 from .policy import Decided, ScheduleRecord, TickRecord, Wait, decide, read_record
 from .schedule import Schedule
-
-__all__ = ["ScheduleRunner"]
 
 _log = logging.getLogger("coterie.schedules")
 

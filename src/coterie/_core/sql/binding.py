@@ -1,12 +1,10 @@
 """Access to the application's SQL database from one node or one `app.connect()`."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from functools import cached_property, partial
-from typing import Any, Literal, NamedTuple, TypeVar
+from typing import Any, Literal, NamedTuple
 
 from ..concurrency.threads import Threads
 from ..effects.error_registry import ErrorRegistry
@@ -18,10 +16,6 @@ from .engine_record import EngineIdentity, EngineRecord, engine_identity
 from .outbox import apply_row, is_plain_start, lane_of, time_in
 from .schema import listed
 from .turns import Turns
-
-__all__ = ["HELD_LANES", "KEPT_S", "StuckRow", "TablesBinding"]
-
-T = TypeVar("T")
 
 HELD_LANES = "SELECT lane FROM coterie_outbox WHERE retry_at > 0"
 """The query for the lanes that are blocked by a row that could not be applied."""
@@ -75,7 +69,7 @@ class TablesBinding:
         """The turns of this node's SQL steps. A session factory may be bound late, so this is lazy."""
         return Turns(self.connector.pool_size)
 
-    async def call(self, work: Callable[[], T]) -> T:
+    async def call[T](self, work: Callable[[], T]) -> T:
         """Run blocking code on threads that user code cannot occupy. Raises `Unavailable` on a timeout."""
         try:
             async with asyncio.timeout(_TIMEOUT_S):
@@ -163,7 +157,7 @@ class TablesBinding:
         is_other = f"engine_id NOT IN {listed([engine.id])}"
         return f"NOT EXISTS (SELECT 1 FROM coterie_engine WHERE source = :source AND {is_other})"
 
-    async def _call_connected(self, work: Callable[[OwnSql], T]) -> T:
+    async def _call_connected[T](self, work: Callable[[OwnSql], T]) -> T:
         def run() -> T:
             with self.connector.connected() as sql, self.connector.needing_tables():
                 return work(sql)

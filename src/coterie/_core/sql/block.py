@@ -1,7 +1,5 @@
 """The block that connects a node to the application's SQL databases."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from contextlib import suppress
@@ -20,8 +18,6 @@ from .binding import TablesBinding
 from .connector import is_transient, reason_of
 from .schema import check_tables
 from .tables import BaseTables
-
-__all__ = ["TablesBlock"]
 
 _CHECK_S = 2.0
 _SAMPLE_S = 30.0
@@ -138,6 +134,6 @@ async def _check_callers_engine(binding: TablesBinding) -> None:
     try:
         async with asyncio.timeout(_CHECK_S):
             recorded = await binding.recorded_engine()
-    except (CoterieError, TimeoutError):
+    except CoterieError, TimeoutError:
         return
     await binding.check_engine(recorded)

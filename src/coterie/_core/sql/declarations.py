@@ -1,8 +1,6 @@
 """The method of `App` that declares the application's SQL database."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, TypeVar, overload
+from typing import TYPE_CHECKING, Any, overload
 
 from ..kernel.declarations import Declarations
 
@@ -13,17 +11,12 @@ if TYPE_CHECKING:
 
     from .tables import AsyncTables, Tables
 
-__all__ = ["TablesDeclarations"]
-
-S = TypeVar("S", bound="Session")
-A = TypeVar("A", bound="AsyncSession")
-
 
 class TablesDeclarations(Declarations):
     """The part of `App` that declares the application's SQL databases."""
 
     @overload
-    def sqlalchemy(
+    def sqlalchemy[S: Session](
         self,
         sessions: sessionmaker[S] | scoped_session[S],
         metadata: MetaData | None = None,
@@ -31,7 +24,7 @@ class TablesDeclarations(Declarations):
         name: str = "main",
     ) -> Tables[S]: ...
     @overload
-    def sqlalchemy(
+    def sqlalchemy[A: AsyncSession](
         self,
         sessions: async_sessionmaker[A] | async_scoped_session[A],
         metadata: MetaData | None = None,

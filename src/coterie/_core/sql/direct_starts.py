@@ -5,8 +5,6 @@ starts with that id, and a conflict could abort the transaction. So those starts
 the few that store more than the run's record.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Sequence
 
@@ -20,8 +18,6 @@ from ..runs.state import RunRecord, encode
 from ..system import SystemClock
 from .connector import Connector, Dialect, Sql
 from .engine_record import EngineRecord
-
-__all__ = ["DirectStarts", "Insertion", "can_insert"]
 
 # Unlike the statement itself, this cannot fail, so it never aborts the transaction.
 _MAY_INSERT = """

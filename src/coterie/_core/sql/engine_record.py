@@ -5,23 +5,17 @@ An engine is known by a random identity in its Store, and not by its URL. So a n
 to the same engine, and a new SQLite file at the old path does not.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Callable
 from contextlib import suppress
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from ..errors import Conflict, InvalidConfiguration
 from ..kernel.settings.config import app_variable
 from ..ports import Entropy, mask_url
 from ..ports.store import ABSENT, Check, Commit, Put, Store
 from .connector import Connector, Dialect, Sql
-
-__all__ = ["EngineIdentity", "EngineRecord", "engine_id_key", "engine_identity", "run_once"]
-
-T = TypeVar("T")
 
 _SCHEMA_OPTION = re.compile(r"[?&]schema=([a-z_][a-z0-9_]*)(?:&|$)")
 
@@ -137,7 +131,7 @@ class EngineRecord:
         sql.execute("DELETE FROM coterie_engine WHERE source = :source", source=self._source)
 
 
-async def run_once(connector: Connector, work: Callable[[Sql], T]) -> T:
+async def run_once[T](connector: Connector, work: Callable[[Sql], T]) -> T:
     """Run `work` for a command, and close its connection, because no lifespan will dispose of the pool."""
 
     def run() -> T:

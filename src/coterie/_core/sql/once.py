@@ -4,16 +4,12 @@ Like a message in a journal, a call is identified by its function, its arguments
 made that same call. The identity is the key of the call's row in `coterie_step`. No node is needed.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Generator, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from itertools import count
 from typing import Any, NamedTuple, Protocol
-
-__all__ = ["ONCE", "Body", "Once", "committing_once"]
 
 
 class ResultFormat(Protocol):
@@ -47,7 +43,7 @@ class Once:
         self._failed_keys: defaultdict[str, list[str]] = defaultdict(list)
 
     @contextmanager
-    def key_of(self, name: str, digest: bytes) -> Generator[str, None, None]:
+    def key_of(self, name: str, digest: bytes) -> Generator[str]:
         """Yield the key for a call of the transaction `name`, whose arguments have this digest.
 
         If the call fails, the next equal call gets its key. Otherwise a call that succeeded at its second try
@@ -67,7 +63,7 @@ ONCE: ContextVar[Once | None] = ContextVar("coterie.tables.once", default=None)
 
 
 @contextmanager
-def committing_once(key: str, run: str) -> Generator[None, None, None]:
+def committing_once(key: str, run: str) -> Generator[None]:
     """Make the `with` block an attempt at the work `key`. See `Once`."""
     token = ONCE.set(Once(key, run))
     try:

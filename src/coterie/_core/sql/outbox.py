@@ -1,12 +1,10 @@
 """Outbox rows: how a sender builds one without contacting the engine, and how the relay applies it."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from datetime import UTC, datetime, timedelta
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import msgspec
 from msgspec.structs import asdict, replace
@@ -31,22 +29,6 @@ from ..tasks.handle import Handle, defer_as_caller
 from ..tasks.hooks import with_context
 from ..tasks.workflow import AnyTemplate, DeclaredWorkflow, Workflow
 from ..telemetry.tracing import forwarded_metadata, resumed
-
-__all__ = [
-    "OutboxRow",
-    "apply_row",
-    "arguments_in",
-    "checked_start",
-    "is_plain_start",
-    "lane_of",
-    "of_message",
-    "of_signal",
-    "of_start",
-    "stage",
-    "time_in",
-]
-
-D = TypeVar("D")
 
 _encode = msgspec.msgpack.Encoder().encode
 

@@ -6,8 +6,6 @@ still, the standby relays until it notices that another node does. So rows move 
 however long the crashed node remains a member.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import NoReturn
@@ -16,8 +14,6 @@ from ..cluster.membership import MembershipBlock, MemberState
 from ..concurrency.background import wait_at_most
 from .binding import TablesBinding
 from .relay import Relay
-
-__all__ = ["RelayDuty"]
 
 _LOOK_S = 2.5
 """How often a standby looks at the outbox."""

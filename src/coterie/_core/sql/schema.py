@@ -1,13 +1,9 @@
 """Coterie's tables in the application's database. The application creates them; a node checks them."""
 
-from __future__ import annotations
-
 from typing import Literal, NamedTuple
 
 from ..errors import InvalidConfiguration
 from .connector import Connector
-
-__all__ = ["TABLES", "Column", "check_tables", "listed"]
 
 
 class Column(NamedTuple):

@@ -1,7 +1,5 @@
 """Runs a step in one of the application's own SQLAlchemy sessions, with its class, options and listeners."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import sys
@@ -17,8 +15,6 @@ from sqlalchemy.orm import Session, sessionmaker
 from ..errors import InvalidArgument, InvalidConfiguration
 from ..ports.context import Call, current, enter, leave
 from .connector import DriverErrorKind, classify_error
-
-__all__ = ["Sessions", "StepSession", "asyncio_extension", "is_same_database", "note_error", "step_of"]
 
 _log = logging.getLogger("coterie.tables")
 

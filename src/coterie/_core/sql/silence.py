@@ -3,8 +3,6 @@
 No setting of a session changes, and whatever the application has configured takes precedence.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Generator, Mapping
 from contextlib import contextmanager
@@ -17,16 +15,6 @@ from ..ports.context import CURRENT, is_detached
 from ..system.keepalives import LIBPQ_OPTIONS, Keepalives, limit_silence
 from ..system.libpq import pair_hosts
 from .connector import Dialect
-
-__all__ = [
-    "CONNECT_TIMEOUT_S",
-    "as_coteries_work",
-    "is_coteries_work",
-    "limit_silence_of",
-    "with_connect_limits",
-    "with_handshake_timeout",
-    "with_keepalives",
-]
 
 CONNECT_TIMEOUT_S = 5
 """For each host. By default, the drivers wait one or two minutes before they try the next host or address."""
@@ -45,7 +33,7 @@ def is_coteries_work() -> bool:
 
 
 @contextmanager
-def as_coteries_work() -> Generator[None, None, None]:
+def as_coteries_work() -> Generator[None]:
     """Make `is_coteries_work` true, for code that runs outside any call of a node."""
     token = _IS_COTERIES_WORK.set(True)
     try:

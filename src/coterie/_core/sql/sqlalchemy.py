@@ -1,14 +1,12 @@
 """Access to the application's SQL tables through SQLAlchemy, with a synchronous or asynchronous engine."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import re
 from collections.abc import Awaitable, Callable, Generator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from functools import lru_cache, partial
-from typing import Any, TypeVar
+from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
 
 import sqlalchemy as sa
@@ -31,10 +29,6 @@ from .silence import (
     with_connect_limits,
     with_handshake_timeout,
 )
-
-__all__ = ["Alchemy", "add_tables"]
-
-T = TypeVar("T")
 
 _TYPES: dict[str, sa.types.TypeEngine[Any]] = {
     "serial": sa.BigInteger().with_variant(sa.Integer(), Dialect.SQLITE.name.lower()),
@@ -208,7 +202,7 @@ class _OwnConnection(_Connection):
         self._step: StepSession | None = None
 
     @contextmanager
-    def atomic(self, isolation: Isolation | None = None) -> Generator[None, None, None]:
+    def atomic(self, isolation: Isolation | None = None) -> Generator[None]:
         connection = self._connection
         if isolation is not None and Dialect.called(connection.dialect.name) is not Dialect.SQLITE:
             connection.execution_options(isolation_level=isolation)
@@ -248,7 +242,7 @@ class _OwnConnection(_Connection):
 
 
 @contextmanager
-def _autocommit(connection: sa.Connection) -> Generator[None, None, None]:
+def _autocommit(connection: sa.Connection) -> Generator[None]:
     """Put a connection in autocommit mode for a block. After an error, its pool restores the mode."""
     before = connection.get_execution_options().get("isolation_level") or connection.default_isolation_level
     connection.execution_options(isolation_level="AUTOCOMMIT")
@@ -330,7 +324,7 @@ class Alchemy(Connector):
             return self._engine.connect()
 
     @contextmanager
-    def connect(self) -> Generator[OwnSql, None, None]:
+    def connect(self) -> Generator[OwnSql]:
         with self._check_out() as connection:
             callbacks: set[AfterCommit] = set()
             connection.info[_AFTER_COMMIT] = callbacks
@@ -395,7 +389,7 @@ class Alchemy(Connector):
         connection.detach()
         return _Connection(connection), driver, connection.close
 
-    def bridged(self, work: Callable[[], T]) -> Awaitable[T]:
+    def bridged[T](self, work: Callable[[], T]) -> Awaitable[T]:
         return on_callers_loop(partial(asyncio_extension().AsyncSession().run_sync, lambda _: work()))
 
 

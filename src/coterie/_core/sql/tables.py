@@ -1,7 +1,5 @@
 """The handles through which an application uses its own SQL database with Coterie."""
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Awaitable, Callable, Iterable, Sequence
@@ -12,12 +10,8 @@ from typing import (
     TYPE_CHECKING,
     Any,
     Concatenate,
-    Generic,
     NoReturn,
-    ParamSpec,
     Protocol,
-    TypeAlias,
-    TypeVar,
     get_args,
     overload,
 )
@@ -50,21 +44,14 @@ if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncConnection, async_scoped_session
     from sqlalchemy.orm import scoped_session
 
-    _Joinable: TypeAlias = Connection | scoped_session[Any]
-    _JoinableAsync: TypeAlias = AsyncConnection | async_scoped_session[Any]
+    type _Joinable = Connection | scoped_session[Any]
+    type _JoinableAsync = AsyncConnection | async_scoped_session[Any]
 
-__all__ = ["AnyHandle", "AnyWorkflow", "AsyncTables", "BaseTables", "Tables"]
 
-A = TypeVar("A")
-P = ParamSpec("P")
-R = TypeVar("R")
-S = TypeVar("S")
-S_co = TypeVar("S_co", covariant=True)
-
-AnyWorkflow: TypeAlias = (
-    "Workflow[P, R] | Starter[P, R] | sync_types.BlockingWorkflow[P, R] | sync_types.BlockingStarter[P, R]"
+type AnyWorkflow[**P, R] = (
+    Workflow[P, R] | Starter[P, R] | sync_types.BlockingWorkflow[P, R] | sync_types.BlockingStarter[P, R]
 )
-AnyHandle: TypeAlias = "Handle[Any] | sync_types.BlockingHandle[Any]"
+type AnyHandle = Handle[Any] | sync_types.BlockingHandle[Any]
 
 _log = logging.getLogger("coterie.tables")
 
@@ -203,7 +190,7 @@ class BaseTables:
             after_commit(None)
         return insertion is not Insertion.REFUSED
 
-    def _signal(self, session: object, run: AnyHandle, signal: Signal[A], value: A, id_: str) -> None:
+    def _signal[A](self, session: object, run: AnyHandle, signal: Signal[A], value: A, id_: str) -> None:
         handle: Handle[Any] = unwrapped(run)
         self._check_declared(handle._workflow)
         self._insert(session, [of_signal(handle, message_of(signal, value, id_))])
@@ -248,19 +235,19 @@ class BaseTables:
             _log.info("the nodes could not be notified: %s", error)
 
 
-class _Declaring(Protocol[S_co]):
-    def __call__(self, function: Callable[Concatenate[S_co, P], R], /) -> SqlStep[P, R]: ...
+class _Declaring[S](Protocol):
+    def __call__[**P, R](self, function: Callable[Concatenate[S, P], R], /) -> SqlStep[P, R]: ...
 
 
-class _DeclaringAsync(Protocol[S_co]):
-    def __call__(self, function: Callable[Concatenate[S_co, P], Awaitable[R]], /) -> SqlStep[P, R]: ...
+class _DeclaringAsync[S](Protocol):
+    def __call__[**P, R](self, function: Callable[Concatenate[S, P], Awaitable[R]], /) -> SqlStep[P, R]: ...
 
 
-class Tables(BaseTables, Generic[S]):
+class Tables[S](BaseTables):
     """The application's SQL tables, for synchronous code with sessions of type `S`. See `App.sqlalchemy`."""
 
     @overload
-    def transaction(self, function: Callable[Concatenate[S, P], R], /) -> SqlStep[P, R]: ...
+    def transaction[**P, R](self, function: Callable[Concatenate[S, P], R], /) -> SqlStep[P, R]: ...
     @overload
     def transaction(
         self, *, isolation: Isolation | None = None, idle_s: float | timedelta = 30.0
@@ -293,7 +280,7 @@ class Tables(BaseTables, Generic[S]):
         """
         return self._transaction(function, isolation, idle_s)
 
-    def start(
+    def start[**P, R](
         self, session: S | _Joinable, run: AnyWorkflow[P, R], /, *args: P.args, **kwargs: P.kwargs
     ) -> Handle[R]:
         """Start a task or a workflow if, and only if, the session's transaction commits.
@@ -307,7 +294,7 @@ class Tables(BaseTables, Generic[S]):
         """
         return self._start(session, run, args, kwargs)
 
-    def start_many(
+    def start_many[R](
         self, session: S | _Joinable, run: AnyWorkflow[..., R], many: Iterable[tuple[object, ...]], /
     ) -> list[Handle[R]]:
         """Like `start`, but start a run for each tuple of arguments, with one statement for 100 runs.
@@ -324,7 +311,7 @@ class Tables(BaseTables, Generic[S]):
         """
         self._add(session, message)
 
-    def signal(
+    def signal[A](
         self,
         session: S | _Joinable,
         run: AnyHandle,
@@ -347,11 +334,13 @@ class Tables(BaseTables, Generic[S]):
         self._signal(session, run, signal, value, id)
 
 
-class AsyncTables(BaseTables, Generic[S]):
+class AsyncTables[S](BaseTables):
     """The application's SQL tables, for asynchronous code. See `Tables` for details of the methods."""
 
     @overload
-    def transaction(self, function: Callable[Concatenate[S, P], Awaitable[R]], /) -> SqlStep[P, R]: ...
+    def transaction[**P, R](
+        self, function: Callable[Concatenate[S, P], Awaitable[R]], /
+    ) -> SqlStep[P, R]: ...
     @overload
     def transaction(
         self, *, isolation: Isolation | None = None, idle_s: float | timedelta = 30.0
@@ -373,13 +362,13 @@ class AsyncTables(BaseTables, Generic[S]):
         """
         return self._transaction(function, isolation, idle_s)
 
-    async def start(
+    async def start[**P, R](
         self, session: S | _JoinableAsync, run: AnyWorkflow[P, R], /, *args: P.args, **kwargs: P.kwargs
     ) -> Handle[R]:
         """Start a task or a workflow if, and only if, the session's transaction commits."""
         return await self._connector.bridged(partial(self._start, session, run, args, kwargs))
 
-    async def start_many(
+    async def start_many[R](
         self, session: S | _JoinableAsync, run: AnyWorkflow[..., R], many: Iterable[tuple[object, ...]], /
     ) -> list[Handle[R]]:
         """Like `start`, but start a run for each tuple of arguments."""
@@ -389,7 +378,7 @@ class AsyncTables(BaseTables, Generic[S]):
         """Send `message` once if, and only if, the session's transaction commits."""
         await self._connector.bridged(partial(self._add, session, message))
 
-    async def signal(
+    async def signal[A](
         self,
         session: S | _JoinableAsync,
         run: AnyHandle,

@@ -5,13 +5,9 @@ so each wave would open new connections, and each of those costs as much as seve
 See decision 116.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Generator
 from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
-
-__all__ = ["Pace", "Turns"]
 
 _PATIENCE_S = 0.1
 """How long a transaction waits for its turn, before it goes to the pool regardless."""
@@ -39,7 +35,7 @@ class Pace:
         return self._credit > 0
 
     @contextmanager
-    def timing(self, time: Callable[[], float]) -> Generator[None, None, None]:
+    def timing(self, time: Callable[[], float]) -> Generator[None]:
         """Note how long a transaction takes. Threads may race, which loses only a sample."""
         began = time()
         try:
@@ -56,7 +52,7 @@ class Turns:
         self._free = None if pool_size is None else asyncio.Semaphore(pool_size)
 
     @asynccontextmanager
-    async def taking(self, pace: Pace) -> AsyncGenerator[None, None]:
+    async def taking(self, pace: Pace) -> AsyncGenerator[None]:
         """Wait briefly for a turn, if the transaction is likely to be short."""
         with ExitStack() as turn:  # It releases the turn once, although it may be closed twice.
             if self._free is not None and pace.is_short:

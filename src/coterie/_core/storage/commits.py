@@ -1,14 +1,10 @@
 """Helpers that merge several commits into one, or split a large commit to fit the engine's limits."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 from msgspec.structs import replace
 
 from ..ports.store import Check, Commit, Fence, KeyRange, Put, Store
-
-__all__ = ["EXECUTION_KEYS", "erase", "in_parts", "items_per_commit", "joined", "piece_bytes", "size_of"]
 
 EXECUTION_KEYS = 8
 """How many keys an execution may add to an effect's commit. Every effect must leave room for them."""

@@ -1,7 +1,5 @@
 """The retry loop for optimistic concurrency: repeat a read and a write until there is no conflict."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import ClassVar, Self
 
@@ -9,8 +7,6 @@ from ..concurrency.background import backoff_s
 from ..errors import Conflict, DeadlineExceeded, Outcome
 from ..ports.context import CURRENT
 from ..ports.entropy import Entropy
-
-__all__ = ["Attempts", "Overtaken", "conflict_backoff_s", "pause_before_retry"]
 
 
 class Overtaken(Conflict):

@@ -1,9 +1,5 @@
 """Escapes names that user code chooses at run time, so that they can be used as parts of keys."""
 
-from __future__ import annotations
-
-__all__ = ["quoted", "unquoted"]
-
 
 def quoted(name: str) -> str:
     """Percent-encode the slashes in `name`, so that one name cannot be a parent path of another."""

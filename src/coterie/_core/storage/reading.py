@@ -1,15 +1,11 @@
 """Reads all entries under a key prefix in the Store, either once or by watching for changes."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import aclosing
 from typing import NoReturn
 
 from ..errors import Outcome, Unavailable
 from ..ports.store import ChangeBatch, Entry, Store
-
-__all__ = ["follow", "pages", "read_all"]
 
 
 async def follow(store: Store, prefix: str, apply: Callable[[ChangeBatch], object]) -> NoReturn:

@@ -1,7 +1,5 @@
 """Shared leases for entries that are retained for a long time and then expire automatically."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 
@@ -9,8 +7,6 @@ from msgspec.structs import replace
 
 from ..errors import LeaseLost
 from ..ports.store import Commit, Put, Store
-
-__all__ = ["Retention"]
 
 _SHARES = 24
 _MAX_USES = 10_000

@@ -1,10 +1,8 @@
 """Typed records stored under a key prefix in the Store."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 from ..codec import ENCODER, record_decoder
 from ..errors import Conflict
@@ -13,12 +11,8 @@ from ..ports.store import ABSENT, Check, Commit, Entry, Put, Store
 from .contention import Attempts
 from .reading import read_all
 
-__all__ = ["Row", "Table"]
 
-T = TypeVar("T")
-
-
-class Row(NamedTuple, Generic[T]):
+class Row[T](NamedTuple):
     """A record, with its key in the table and its version."""
 
     key: str
@@ -26,7 +20,7 @@ class Row(NamedTuple, Generic[T]):
     version: int
 
 
-class Table(Generic[T]):
+class Table[T]:
     """A collection of records of one type, stored under a key prefix.
 
     Reads raise `CorruptData` for an entry that cannot be decoded. `what` names the records in error messages.

@@ -3,25 +3,12 @@
 Each release of Coterie from 0.5 on leaves a marker, whose value is the oldest release that may run beside it.
 """
 
-from __future__ import annotations
-
 import re
 
 from ..errors import CorruptData
 from ..ports.engine import format_hint, skipped_release_hint
 from ..ports.store import Commit, Entry, Put, Store
 from ..version import PREVIOUS_RELEASE, __version__
-
-__all__ = [
-    "FORMAT",
-    "check_format",
-    "markers",
-    "markers_prefix",
-    "move_key",
-    "predates_markers",
-    "release_of",
-    "verify_markers",
-]
 
 FORMAT = 5
 """The version of the storage format. It stays, because the previous release must be able to run."""

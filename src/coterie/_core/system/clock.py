@@ -1,12 +1,8 @@
 """The operating system's clocks."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable
-
-__all__ = ["SystemClock"]
 
 # macOS has no CLOCK_BOOTTIME. Its CLOCK_MONOTONIC, unlike `time.monotonic`, advances during suspend.
 _BOOTTIME = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)

@@ -1,7 +1,5 @@
 """Counts the CPU cores that this process may use."""
 
-from __future__ import annotations
-
 import math
 import os
 import sys
@@ -9,8 +7,6 @@ from collections.abc import Iterator
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
-
-__all__ = ["cpu_count"]
 
 
 def cpu_count(root: Path = Path("/")) -> int:

@@ -1,12 +1,8 @@
 """The operating system's randomness."""
 
-from __future__ import annotations
-
 import random
 import secrets
 import time
-
-__all__ = ["SystemEntropy"]
 
 _ALPHABET = "0123456789ABCDEFGHJKMNPQRSTVWXYZ"  # Crockford's base 32: no I, L, O, U
 _PAIRS = [first + second for first in _ALPHABET for second in _ALPHABET]

@@ -4,15 +4,11 @@ By default, Linux waits 15 minutes for an acknowledgement, and more than two hou
 *kernel* answers keepalive probes, so neither a slow statement nor a busy process counts as silence.
 """
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Generator, Mapping
 from contextlib import contextmanager, suppress
 from functools import cache
 from typing import NamedTuple
-
-__all__ = ["LIBPQ_OPTIONS", "Keepalives", "limit_silence"]
 
 LIBPQ_OPTIONS = ("keepalives_idle", "keepalives_interval", "keepalives_count", "tcp_user_timeout")
 """libpq's option for each field of `Keepalives`."""
@@ -68,7 +64,7 @@ def limit_silence(descriptor: int, wanted: Keepalives = _DEFAULTS, *, enable: bo
 
 
 @contextmanager
-def _borrowed(descriptor: int) -> Generator[socket.SocketType, None, None]:
+def _borrowed(descriptor: int) -> Generator[socket.SocketType]:
     """Wrap a descriptor without owning it, and without changing whether it blocks."""
     # With this flag, Python ignores `socket.setdefaulttimeout`, for which it would make the socket
     # non-blocking. `SocketType` is the class that neither gevent nor the simulator replaces.

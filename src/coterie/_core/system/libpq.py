@@ -1,10 +1,6 @@
 """The conventions of libpq and PostgreSQL that both the engine and the application's connections follow."""
 
-from __future__ import annotations
-
 import re
-
-__all__ = ["REFUSED_LOGIN", "TLS_NOT_OFFERED", "UNKNOWN_DATABASE", "is_misconfiguration", "pair_hosts"]
 
 # Errors in connecting are known by their words: libpq gives them no code, and PgBouncer gives all the same.
 REFUSED_LOGIN = re.compile(

@@ -1,15 +1,11 @@
 """Reacts to the signals that stop a process, at times when no other handler would."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal
 import threading
 from collections.abc import Callable, Generator
 from contextlib import ExitStack, contextmanager
-
-__all__ = ["exit_if_blocked", "is_handled", "obey_sigterm", "on_stop_signal", "sharing_stop_signals"]
 
 _BLOCKED_S = 5.0
 """How long the event loop may take to react to a second signal."""
@@ -43,7 +39,7 @@ def exit_if_blocked(loop: asyncio.AbstractEventLoop, number: int) -> None:
 
 
 @contextmanager
-def on_stop_signal(hurry: Callable[[int], object]) -> Generator[None, None, None]:
+def on_stop_signal(hurry: Callable[[int], object]) -> Generator[None]:
     """Call `hurry` with a signal during the `with` block, in which a server waits for its node.
 
     The server's own handlers would not end that wait.
@@ -57,7 +53,7 @@ def on_stop_signal(hurry: Callable[[int], object]) -> Generator[None, None, None
 
 
 @contextmanager
-def sharing_stop_signals(stop: Callable[[], object]) -> Generator[None, None, None]:
+def sharing_stop_signals(stop: Callable[[], object]) -> Generator[None]:
     """Call `stop` for a signal while a server waits for its node to start. The server gets it afterwards."""
     received: list[int] = []
 

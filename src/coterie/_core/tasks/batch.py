@@ -5,8 +5,6 @@ same commit that updates the record, which counts the chunks and holds a hash ch
 caller that maps the same inputs again, or concurrently, starts only the chunks that are missing.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import hashlib
@@ -14,7 +12,7 @@ import itertools
 import math
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sized
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 from msgspec.structs import replace
@@ -40,11 +38,6 @@ from .chunks import Chunks, Outcomes
 from .handle import in_several_commits, read_result
 from .hooks import with_context
 from .workflow import DeclaredWorkflow
-
-__all__ = ["MAX_CHUNK", "Batch", "BatchRecord", "Progress", "progress_of", "read_batch"]
-
-A = TypeVar("A")
-R = TypeVar("R")
 
 MAX_CHUNK = 5000
 _DEFAULT_CHUNKS = 200
@@ -88,7 +81,7 @@ class BatchRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
 read_batch: Callable[[bytes], BatchRecord] = record_decoder(BatchRecord, "a batch of a task")
 
 
-class Batch(Synchronous, Generic[R]):
+class Batch[R](Synchronous):
     """A reference to a batch. It works on any node, and in any connected process.
 
     The methods raise `NotFound` if the batch does not exist. A batch is retained for `keep_runs_s` after its
@@ -153,7 +146,7 @@ class Batch(Synchronous, Generic[R]):
             for outcome in outcomes:
                 yield outcome
 
-    async def reduce(self, function: Callable[[A, R], A], initial: A) -> A:
+    async def reduce[A](self, function: Callable[[A, R], A], initial: A) -> A:
         """Fold the results in input order, in the calling process. Raises the first error of any input."""
         async for outcomes in self._outcomes(strict=True):
             initial = functools.reduce(function, outcomes, initial)
@@ -227,7 +220,7 @@ class Batch(Synchronous, Generic[R]):
         while part := list(itertools.islice(numbers, _MAX_CONCURRENT_CANCELS)):
             await asyncio.gather(*map(cancel, part))
 
-    async def _submit(
+    async def _submit[A](
         self, chunks: Chunks, codec: Codec[A], inputs: Iterable[A], size: int | None, *, is_replay: bool
     ) -> None:
         """Implement `Task.map`. `codec` encodes one input. A replay only compares the inputs."""
@@ -309,7 +302,7 @@ def _with_link(record: BatchRecord, link: bytes, **changes: object) -> BatchReco
     return replace(record, digest=hashlib.blake2b(record.digest + link, digest_size=16).digest(), **changes)
 
 
-def _split_into_chunks(inputs: Iterable[A], codec: Codec[A], size: int) -> Iterator[bytes]:
+def _split_into_chunks[A](inputs: Iterable[A], codec: Codec[A], size: int) -> Iterator[bytes]:
     """Yield the arguments of each chunk. Each input is encoded immediately, as a generator may mutate it."""
     rest = iter(inputs)
     count = 0

@@ -1,7 +1,5 @@
 """The block that lets a node or a connection start and control runs. Nodes also have a `Worker`."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable, Mapping
 from typing import Any
@@ -23,8 +21,6 @@ from ..runs.state import Status
 from ..telemetry import WorkKind
 from .task import TaskDefinition
 from .workflow import DeclaredWorkflow, declared_workflows
-
-__all__ = ["RUNS", "WorkflowBlock", "definitions_of"]
 
 RUNS: WorkKind = WorkKind(
     name="workflow",

@@ -1,25 +1,15 @@
 """Concurrency tools for the body of a workflow beyond asyncio's own: `gather`, `first`, `uninterrupted`."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import Callable, Collection, Iterable, Sequence
 from contextvars import Context, copy_context
 from itertools import islice
-from typing import Any, Literal, TypeVar, overload
+from typing import Any, Literal, overload
 
 from ..errors import InvalidArgument
 from ..replay.body import UNDO_SCOPES, Body, body_here
 from ..replay.commands import Coro
-
-__all__ = ["first", "gather", "uninterrupted"]
-
-A = TypeVar("A")
-B = TypeVar("B")
-C = TypeVar("C")
-D = TypeVar("D")
-R = TypeVar("R")
 
 _MAX_BRANCHES = 1000
 """The most branches of one `gather` or `first` that run concurrently."""
@@ -27,15 +17,15 @@ _BRANCH = "a branch must be a coroutine, such as step(...), sleep(...) or receiv
 
 
 @overload
-def gather(a: Coro[A], b: Coro[B], /, *, limit: int = ...) -> Coro[tuple[A, B]]: ...
+def gather[A, B](a: Coro[A], b: Coro[B], /, *, limit: int = ...) -> Coro[tuple[A, B]]: ...
 @overload
-def gather(a: Coro[A], b: Coro[B], c: Coro[C], /, *, limit: int = ...) -> Coro[tuple[A, B, C]]: ...
+def gather[A, B, C](a: Coro[A], b: Coro[B], c: Coro[C], /, *, limit: int = ...) -> Coro[tuple[A, B, C]]: ...
 @overload
-def gather(
+def gather[A, B, C, D](
     a: Coro[A], b: Coro[B], c: Coro[C], d: Coro[D], /, *, limit: int = ...
 ) -> Coro[tuple[A, B, C, D]]: ...
 @overload
-def gather(many: Iterable[Coro[R]], /, *, limit: int = ...) -> Coro[list[R]]: ...
+def gather[R](many: Iterable[Coro[R]], /, *, limit: int = ...) -> Coro[list[R]]: ...
 def gather(*branches: object, limit: int = _MAX_BRANCHES) -> Coro[object]:
     """Run steps, or coroutines that call steps, concurrently, and return their results in order.
 
@@ -88,17 +78,17 @@ async def _gather(
 
 
 @overload
-def first(a: Coro[A], b: Coro[B], /) -> Coro[tuple[Literal[0], A] | tuple[Literal[1], B]]: ...
+def first[A, B](a: Coro[A], b: Coro[B], /) -> Coro[tuple[Literal[0], A] | tuple[Literal[1], B]]: ...
 @overload
-def first(
+def first[A, B, C](
     a: Coro[A], b: Coro[B], c: Coro[C], /
 ) -> Coro[tuple[Literal[0], A] | tuple[Literal[1], B] | tuple[Literal[2], C]]: ...
 @overload
-def first(
+def first[A, B, C, D](
     a: Coro[A], b: Coro[B], c: Coro[C], d: Coro[D], /
 ) -> Coro[tuple[Literal[0], A] | tuple[Literal[1], B] | tuple[Literal[2], C] | tuple[Literal[3], D]]: ...
 @overload
-def first(many: Iterable[Coro[R]], /) -> Coro[tuple[int, R]]: ...
+def first[R](many: Iterable[Coro[R]], /) -> Coro[tuple[int, R]]: ...
 def first(*branches: object) -> Coro[object]:
     """Run steps, waits, sleeps or coroutines concurrently; return the index and result of the first to end.
 
@@ -146,7 +136,7 @@ async def _first(body: Body, branches: Sequence[Coro[object]]) -> tuple[int, obj
     return winner, tasks[winner].result()
 
 
-def uninterrupted(coroutine: Coro[R], /) -> Coro[R]:
+def uninterrupted[R](coroutine: Coro[R], /) -> Coro[R]:
     """Run a coroutine to completion, like a step: a cancellation waits, and then replaces the result.
 
     Use this for a cleanup that has several steps. Otherwise a cancellation during the first step would skip

@@ -3,8 +3,6 @@
 The link to a child is `name/id`. For `step(task.start)` it is only `name`, since the step's result is the id.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from ..effects import StepRecord, read_record
@@ -15,8 +13,6 @@ from ..runs.keys import RunKeys
 from ..runs.state import RunRecord, path_of
 from ..storage.reading import pages
 from .running_step import salted
-
-__all__ = ["is_awaited_child", "link_to_child", "linked_child", "read_children"]
 
 
 def link_to_child(step_name: str, child_name: str, chosen_id: str | None) -> str:

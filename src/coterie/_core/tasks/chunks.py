@@ -7,11 +7,9 @@ inputs of a slice whose worker crashed or hung, are run again as separate steps,
 fault fails.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol
 
 import msgspec
 
@@ -28,10 +26,6 @@ from ..runs.causes import Cause
 from .running_step import salted
 from .steps import encode_result, step_here, worker_step
 
-__all__ = ["Chunks", "Outcomes"]
-
-R = TypeVar("R")
-
 _ATTEMPTS = 3
 """The default for each input. With ten attempts, a bad input would delay its chunk by a minute."""
 _ONCE = Retry(attempts=1)
@@ -42,7 +36,7 @@ _MAX_TRACEBACKS = 10
 _BYTES = codec_for(bytes)
 
 
-class Outcomes(msgspec.Struct, Generic[R]):
+class Outcomes[R](msgspec.Struct):
     """The results and failures for the inputs of one chunk."""
 
     results: list[R]

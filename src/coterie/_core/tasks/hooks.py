@@ -1,12 +1,10 @@
 """Carries the application's context, such as a tenant, from the code that starts a run to its attempts."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -19,17 +17,13 @@ from ..runs.options import MAX_ATTRIBUTES, check_attributes
 from ..runs.ready_queues import EXTERNAL
 from ..runs.starting import Start
 
-__all__ = ["ContextDeclarations", "with_context", "with_inherited_context"]
-
 _Supplier = Callable[[], Mapping[str, str | None]]
-S = TypeVar("S", bound=_Supplier)
-H = TypeVar("H", bound=Callable[[RunInfo | None], Iterator[object] | AbstractContextManager[object]])
 
 
 class ContextDeclarations(Declarations):
     """The part of `App` that declares hooks for the application's own context."""
 
-    def start_attributes(self, *names: str) -> Callable[[S], S]:
+    def start_attributes[S: _Supplier](self, *names: str) -> Callable[[S], S]:
         """Declare a function whose result is added to the attributes of every run that this app starts.
 
             @app.start_attributes("tenant")
@@ -65,7 +59,9 @@ class ContextDeclarations(Declarations):
 
         return declare
 
-    def around_attempt(self, hook: H, /) -> H:
+    def around_attempt[H: Callable[[RunInfo | None], Iterator[object] | AbstractContextManager[object]]](
+        self, hook: H, /
+    ) -> H:
         """Declare a generator that wraps every attempt of a task, a step, an undo or a handler.
 
             @app.around_attempt

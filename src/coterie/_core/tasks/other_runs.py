@@ -1,9 +1,7 @@
 """What `step` needs to know about workflows, starters and handles, whose modules in turn import `step`."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
-from typing import Any, Generic, ParamSpec, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -14,13 +12,8 @@ from ..runs.mailbox import SignalMessage
 from ..runs.options import RunOptions
 from ..runs.starting import Start
 
-__all__ = ["RefersToRun", "RunTemplate", "StartableWorkflow", "StartsRuns"]
 
-P = ParamSpec("P")
-R = TypeVar("R")
-
-
-class StartableWorkflow(WorkflowDefinition[P, R], ABC):
+class StartableWorkflow[**P, R](WorkflowDefinition[P, R], ABC):
     """The base class of `DeclaredWorkflow`."""
 
     @abstractmethod
@@ -37,15 +30,12 @@ class StartableWorkflow(WorkflowDefinition[P, R], ABC):
         """Authorize and encode a start. If `id_` is empty, the run gets a random id."""
 
 
-W_co = TypeVar("W_co", bound=StartableWorkflow[..., Any], covariant=True)
-
-
-class RunTemplate(msgspec.Struct, Generic[W_co], frozen=True, eq=False):
+class RunTemplate[W: StartableWorkflow[..., Any]](msgspec.Struct, frozen=True, eq=False):
     """A start without its arguments. `handles` stores the handles of the runs."""
 
     declared: StartsRuns
     """The `Workflow` without options, which has the name and the annotations of its function."""
-    workflow: W_co
+    workflow: W
     handles: ResultCodec
     options: RunOptions = RunOptions()
     message: SignalMessage | None = None

@@ -1,8 +1,6 @@
 """Outputs, declared with `app.output`: streams of values that steps write, such as a model's tokens."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Generic, TypeVar
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -14,12 +12,8 @@ from ..ports.context import CURRENT
 from ..runs.payloads import INLINE_BYTES
 from .running_step import RunningStep
 
-__all__ = ["Output", "OutputItem"]
 
-R = TypeVar("R")
-
-
-class OutputItem(msgspec.Struct, Generic[R], frozen=True):
+class OutputItem[R](msgspec.Struct, frozen=True):
     """A value that a step has written, or the retraction of all values that the step has written so far."""
 
     id: int
@@ -32,7 +26,7 @@ class OutputItem(msgspec.Struct, Generic[R], frozen=True):
     """Whether the step's attempt has failed. If so, the reader should drop earlier items with this `step`."""
 
 
-class Output(Synchronous, Generic[R]):
+class Output[R](Synchronous):
     """A stream of values that steps write while they work. `handle.read(output)` reads it."""
 
     def __init__(self, name: str, tp: type[R]) -> None:

@@ -1,9 +1,7 @@
 """Queries, declared with `app.query`: values that a run publishes about itself."""
 
-from __future__ import annotations
-
 from functools import partial
-from typing import TYPE_CHECKING, Generic, TypeVar
+from typing import TYPE_CHECKING
 
 from ..codec import UNENCODABLE, Codec, codec_for
 from ..concurrency.synchronous import Synchronous, sync_types
@@ -13,13 +11,10 @@ from ..kernel.declarations import checked_name
 from ..replay.body import body_here
 from .steps import step_here
 
-__all__ = ["Query"]
-
-R = TypeVar("R")
 _MAX_BYTES = 32 * 1024
 
 
-class Query(Synchronous, Generic[R]):
+class Query[R](Synchronous):
     """A value that runs publish, such as their progress. `await handle.query(progress)` reads it."""
 
     def __init__(self, name: str, tp: type[R]) -> None:

@@ -1,7 +1,5 @@
 """`app.runs(...)`: finds, counts and changes the runs that match a filter."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from typing import TYPE_CHECKING
@@ -18,8 +16,6 @@ from ..telemetry.audit import outcome_of
 from ..telemetry.logs import redact
 from .bulk import CANCEL, DELETE, BulkChange, ChangedRuns, RunChange, retrying
 from .status import RunStatus
-
-__all__ = ["RunSet", "find_statuses"]
 
 _log = logging.getLogger("coterie.workflows")
 

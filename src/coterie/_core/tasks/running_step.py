@@ -1,11 +1,9 @@
 """The interface between the worker and a step that it is executing."""
 
-from __future__ import annotations
-
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 import msgspec
 
@@ -20,11 +18,6 @@ from ..runs.journal import UNDO
 from ..runs.stalls import RunStalls
 from ..runs.state import RunRecord
 from ..runs.writer import RunWriter
-
-__all__ = ["RunOfStep", "RunningStep", "StepKind", "is_without_effect", "mark_without_effect", "salted"]
-
-T = TypeVar("T")
-E = TypeVar("E", bound=BaseException)
 
 _WITHOUT_EFFECT = "_coterie_without_effect"
 
@@ -87,7 +80,7 @@ class RunOfStep(Protocol):
         """Append a value to one of the run's outputs."""
         ...
 
-    async def wait_for_child(self, position: str, waiting: Awaitable[T]) -> T:
+    async def wait_for_child[T](self, position: str, waiting: Awaitable[T]) -> T:
         """Await the end of the child run that is the step at `position`."""
         ...
 
@@ -141,7 +134,7 @@ class RunningStep(msgspec.Struct, frozen=True):
 MayStall.register(RunningStep)  # A struct cannot inherit from an abstract class.
 
 
-def mark_without_effect(error: E) -> E:
+def mark_without_effect[E: BaseException](error: E) -> E:
     """Record that the child run behind `error` has not started or has undone itself. Return `error`."""
     vars(error)[_WITHOUT_EFFECT] = True
     return error

@@ -1,7 +1,5 @@
 """The state of a run as user code sees it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -11,8 +9,6 @@ from ..runs.delays import Delay
 from ..runs.filters import Cursor
 from ..runs.state import RunRecord, Status
 from ..telemetry.logs import redact
-
-__all__ = ["RunStatus"]
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -1,7 +1,5 @@
 """Logs one structured line for each operator action and each denial, to the logger `coterie.audit`."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import itertools
@@ -13,8 +11,6 @@ from contextlib import suppress
 from ..errors import CoterieError, Outcome
 from .metrics import Counter as MetricCounter
 from .repeats import LogRateLimiter
-
-__all__ = ["AUDIT_LOGGER", "AuditLogger", "log_line", "outcome_of"]
 
 AUDIT_LOGGER = logging.getLogger("coterie.audit")
 _ACTIONS_A_MINUTE = 1000

@@ -5,8 +5,6 @@ whether it is over. So failures are grouped into streaks. A streak ends after en
 enough time without a failure.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 
@@ -14,8 +12,6 @@ import msgspec
 
 from .logs import redact
 from .red import Meter
-
-__all__ = ["METHOD_FAILED", "RECENT_S", "Failing", "Failures"]
 
 METHOD_FAILED = "the method %s failed with %s: %s"
 """The format of the log line for a method's exception. The doctor finds such lines by it."""

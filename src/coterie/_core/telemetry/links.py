@@ -1,14 +1,10 @@
 """The settings `logs_url` and `trace_url`, which link a run to the platforms that store logs and traces."""
 
-from __future__ import annotations
-
 import re
 from datetime import UTC, datetime
 from urllib.parse import quote
 
 from ..errors import InvalidConfiguration
-
-__all__ = ["check_logs_url", "check_trace_url", "link_to_logs", "link_to_trace"]
 
 _PLACEHOLDER = re.compile(r"\{(\w+)\}")
 """Other braces are left as they are, because some platforms have JSON in their URLs."""

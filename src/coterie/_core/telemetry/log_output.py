@@ -1,7 +1,5 @@
 """Writes log records as text or JSON, counts repeated lines, and never waits for the sink."""
 
-from __future__ import annotations
-
 import logging
 import os
 import select
@@ -17,8 +15,6 @@ import msgspec
 from ..concurrency.patches import replace_last_resort
 from ..ranges import in_seconds
 from .logs import add_context, exception_of, origin, parse_levels, redact, traceback_of
-
-__all__ = ["LogFormatter", "LogHandler", "configure"]
 
 _CONTEXT = ("node", "run", "trace_id", "span_id", "request_id", "principal")
 _STANDARD = {*vars(logging.LogRecord("", 0, "", 0, "", (), None)), "message", "asctime"}
@@ -265,7 +261,7 @@ class LogHandler(logging.Handler):
                     data = data[os.write(_STDERR, data) :]
                 except BlockingIOError:
                     select.select((), (_STDERR,), ())
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return False
         return True
 

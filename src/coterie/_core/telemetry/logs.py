@@ -1,7 +1,5 @@
 """Coterie's additions to `logging`: context on each record, error grouping, redaction and level parsing."""
 
-from __future__ import annotations
-
 import logging
 import re
 import threading
@@ -20,28 +18,6 @@ from ..errors import CoterieError, InvalidConfiguration, RemoteError
 from ..ports import mask_url
 from ..ports.context import CURRENT, request_id_in
 from .tracing import trace_ids
-
-__all__ = [
-    "EXTERNAL_RUN",
-    "ErrorGroup",
-    "ErrorGroups",
-    "LogSwitch",
-    "add_context",
-    "conceal",
-    "count_error",
-    "describe_error",
-    "exception_of",
-    "is_secret_name",
-    "logged_as",
-    "mark_logged",
-    "mask_secrets",
-    "origin",
-    "parse_levels",
-    "redact",
-    "request_id",
-    "traceback_of",
-    "unexpected",
-]
 
 EXTERNAL_RUN: ContextVar[str] = ContextVar("coterie_external_run", default="")
 """The run that log records name while another program executes its task, and so there is no `Call.run`."""

@@ -1,10 +1,6 @@
 """Estimates the recent rate of an event in constant memory. No I/O: time is an input."""
 
-from __future__ import annotations
-
 import math
-
-__all__ = ["RecentCount"]
 
 
 class RecentCount:

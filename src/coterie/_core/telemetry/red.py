@@ -1,20 +1,15 @@
 """Rate, errors and duration (Wilkie's RED method), measured alike for every kind of work. No I/O."""
 
-from __future__ import annotations
-
 import operator
 from bisect import bisect_left
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TypeAlias
 
 import msgspec
 
 from .metrics import LATENCY_BUCKETS_S, Distribution, Family, counters, histograms
 
-__all__ = ["Key", "Meter", "Reading", "WorkKind"]
-
-Key: TypeAlias = tuple[str, ...]
+type Key = tuple[str, ...]
 """The name of a `WorkKind`, followed by the values of its labels: `("workflow", "checkout")`."""
 
 
@@ -65,7 +60,7 @@ class Reading(msgspec.Struct, frozen=True, array_like=True, gc=False):
             self.count - before.count,
             max(0, self.errors - before.errors),
             max(0.0, self.seconds - before.seconds),
-            tuple(map(operator.sub, self.buckets, before.buckets)),
+            tuple(map(operator.sub, self.buckets, before.buckets, strict=False)),
             self.pending,
         )
 

@@ -1,10 +1,6 @@
 """Rate-limits repeated log lines. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable
-
-__all__ = ["LogRateLimiter"]
 
 
 class LogRateLimiter:

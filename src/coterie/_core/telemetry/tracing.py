@@ -8,13 +8,11 @@ Between processes and in stored data, the context travels as a `Carrier`: the he
 propagator writes. A process without a provider passes on the carrier that it received.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Generator, Iterable, Mapping
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Literal, NamedTuple, Self, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Literal, NamedTuple, Self
 
 from ..ports.context import CURRENT, Carrier, Metadata, trace_in
 from ..version import __version__
@@ -22,25 +20,9 @@ from ..version import __version__
 if TYPE_CHECKING:
     from opentelemetry.context import Context
 
-__all__ = [
-    "Attributes",
-    "Kind",
-    "Span",
-    "TraceIds",
-    "carrier_in",
-    "child_span",
-    "current_carrier",
-    "forwarded_metadata",
-    "ids_in",
-    "is_tracing",
-    "resumed",
-    "resumed_span",
-    "trace_ids",
-]
 
-T = TypeVar("T")
-Attributes: TypeAlias = Mapping[str, str | int]
-Kind: TypeAlias = Literal["internal", "client", "server", "producer", "consumer"]
+type Attributes = Mapping[str, str | int]
+Kind = Literal["internal", "client", "server", "producer", "consumer"]
 
 _W3C_HEADERS = frozenset({"traceparent", "tracestate", "baggage"})
 _MAX_HEADER = 8192
@@ -150,7 +132,7 @@ class Span:
         """End the span, for a caller that does not use it in a `with` block."""
 
     @contextmanager
-    def current(self) -> Generator[None, None, None]:
+    def current(self) -> Generator[None]:
         """Make this the current span inside a `with` block, without ending it."""
         yield
 
@@ -200,7 +182,7 @@ class _RecordedSpan(Span):
         self._span.end()
 
     @contextmanager
-    def current(self) -> Generator[None, None, None]:
+    def current(self) -> Generator[None]:
         from opentelemetry import context
 
         token = context.attach(self._context)
@@ -231,7 +213,7 @@ def _extracted(carrier: Carrier | None) -> Context:
 
 
 @contextmanager
-def resumed(carrier: Carrier | None) -> Generator[None, None, None]:
+def resumed(carrier: Carrier | None) -> Generator[None]:
     """Run a `with` block in the trace context that `carrier` describes, without starting a span."""
     if not is_tracing():
         yield

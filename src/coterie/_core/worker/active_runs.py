@@ -1,12 +1,8 @@
 """The runs that this node works on, or is about to."""
 
-from __future__ import annotations
-
 import asyncio
 
 from .run_executor import RunExecutor
-
-__all__ = ["ActiveRuns"]
 
 
 class ActiveRuns:

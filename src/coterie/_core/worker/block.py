@@ -1,7 +1,5 @@
 """Ties the worker to the lifecycle and the metrics of its node."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Iterable, Mapping
@@ -17,8 +15,6 @@ from ..tasks.block import RUNS, WorkflowBlock
 from ..telemetry import Family, Key, Reading, gauge
 from .metrics import BacklogSampler
 from .worker import Worker
-
-__all__ = ["WorkerBlock"]
 
 
 class WorkerBlock(Block):

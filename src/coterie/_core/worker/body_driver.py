@@ -1,7 +1,5 @@
 """Executes a body's calls that have no record yet, and delivers their records in the order of `Order`."""
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 import itertools
@@ -17,8 +15,6 @@ from ..replay.ordering import Order
 from ..replay.replayer import Replayer
 from ..runs.exceptions import RunSuspended
 from ..runs.journal import CANCEL, read_detail
-
-__all__ = ["BodyDriver"]
 
 
 class _Executor(Protocol):

@@ -6,8 +6,6 @@ commit that ends the child adds a copy of the child's record to the entry. The c
 parent needs it, even if the child expires.
 """
 
-from __future__ import annotations
-
 import math
 from contextlib import suppress
 from functools import partial
@@ -35,8 +33,6 @@ from ..tasks.handle import read_result
 from ..tasks.hooks import with_inherited_context
 from ..tasks.running_step import RunningStep, StepKind, mark_without_effect
 from ..tasks.workflow import AnyTemplate
-
-__all__ = ["ChildStep"]
 
 
 class ChildStep(StepKind):

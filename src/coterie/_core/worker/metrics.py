@@ -1,7 +1,5 @@
 """The metrics of runs: those that this node has worked on, and samples of the whole app's backlog."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from contextlib import suppress
@@ -23,8 +21,6 @@ from ..runs.stalls import oldest_stall_time
 from ..runs.state import RunRecord, Status
 from ..tasks.block import RUNS
 from ..telemetry import Counter, Family, Key, Meter, gauges
-
-__all__ = ["BacklogSampler", "RunMetrics"]
 
 _SAMPLE_S = 30.0
 _READ_S = 5.0

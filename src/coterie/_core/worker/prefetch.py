@@ -9,16 +9,12 @@ pending runs can always have one. So no run holds room that the work which it wa
 If many such runs need threads afterwards, the node hands the surplus back.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass
 
 from ..concurrency.thread_slots import SlotQueue, ThreadSlots
-
-__all__ = ["Prefetch"]
 
 _SOON_S = 0.25
 """How much work a node takes ahead for its threads, so that quick steps need not wait for claims."""

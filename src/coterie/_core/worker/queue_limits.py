@@ -16,8 +16,6 @@ lender's entry is gone.
 On PostgreSQL, claims follow the same rules in SQL (`engines/postgres/sql/routines/runs.sql`).
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import AsyncGenerator, Mapping, Sequence
@@ -35,8 +33,6 @@ from ..runs.state import RunRecord, StoredRun
 from ..runs.storage import Slot
 from ..runs.store_storage import after_all_under, first_segment
 from ..storage.names import quoted
-
-__all__ = ["Slots"]
 
 
 class QueueState(msgspec.Struct, frozen=True):
@@ -162,7 +158,7 @@ class Slots:
                         return chosen
             after = after_all_under(waiting, rank)
 
-    async def _round_robin(self, waiting: str, rank: str, page_size: int) -> AsyncGenerator[_Candidate, None]:
+    async def _round_robin(self, waiting: str, rank: str, page_size: int) -> AsyncGenerator[_Candidate]:
         """Yield the runs of a rank whose key is not full. Start after the key served last, and wrap."""
         prefix = f"{waiting}{rank}/"
         start = ""

@@ -1,7 +1,5 @@
 """Reports final errors, which no retry will fix, to the log and to the app's failure hooks."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import logging
@@ -16,8 +14,6 @@ from ..runs.ready_queues import EXTERNAL
 from ..runs.state import RunRecord, Status
 from ..tasks.declarations import FailureHooks
 from ..telemetry.logs import count_error, logged_as, redact
-
-__all__ = ["format_error", "report_failure"]
 
 _log = logging.getLogger("coterie.workflows")
 

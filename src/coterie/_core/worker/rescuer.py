@@ -6,8 +6,6 @@ node scans the owners of runs when it starts, and then at intervals that grow wi
 that the cluster as a whole scans at a constant rate.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math
@@ -29,8 +27,6 @@ from ..runs.state import Status, StoredRun
 from ..runs.storage import PAGE
 from .active_runs import ActiveRuns
 from .work_sharing import for_each, shares
-
-__all__ = ["Rescuer"]
 
 _log = logging.getLogger("coterie.workflows")
 

@@ -4,8 +4,6 @@ The `Supervisor` in `effects` counts the attempts and computes the backoff. For 
 for after a run has failed, see `tasks/recovery.py`.
 """
 
-from __future__ import annotations
-
 import logging
 
 from ..cluster.claims import Lost
@@ -21,8 +19,6 @@ from ..tasks.running_step import StepKind
 from ..telemetry.logs import unexpected
 from .owned_run import OwnedRun
 from .reporting import format_error
-
-__all__ = ["back_off", "failed_attempt", "is_final", "retry_policy"]
 
 _log = logging.getLogger("coterie.workflows")
 

@@ -1,7 +1,5 @@
 """Decides whether this node has the code for a run, and sets aside the runs for which no node has."""
 
-from __future__ import annotations
-
 import logging
 
 from ..replay.definition import Definitions
@@ -11,8 +9,6 @@ from ..runs.control import terminate
 from ..runs.ready_queues import Need, ReadyQueue
 from ..runs.state import RunRecord, StoredRun
 from .capacity import Capacity
-
-__all__ = ["Router"]
 
 _log = logging.getLogger("coterie.workflows")
 

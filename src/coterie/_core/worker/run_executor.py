@@ -1,7 +1,5 @@
 """Works on one run, from its claim until it ends, waits in the engine, is parked, or has another owner."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from functools import partial
@@ -24,8 +22,6 @@ from .reporting import format_error, report_failure
 from .step_executor import StepExecutor
 from .task_executor import TaskExecutor
 from .workflow_executor import WorkflowExecutor
-
-__all__ = ["RunExecutor"]
 
 _log = logging.getLogger("coterie.workflows")
 

@@ -4,8 +4,6 @@ This needs none of a run's code, so any node can do it. In a large cluster only 
 wake up for timers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import math
@@ -24,8 +22,6 @@ from ..runs.ready_queues import ReadyQueue
 from ..runs.state import ON_TIMER
 from ..runs.storage import FIRST_PAGE, TimedRun
 from .work_sharing import for_each, shares
-
-__all__ = ["Scheduler"]
 
 _GRACE_S = 0.02
 """How long other nodes leave a due timer to the timekeeper that it is assigned to."""

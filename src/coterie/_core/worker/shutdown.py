@@ -1,7 +1,5 @@
 """Hands a node's runs over to other nodes when it shuts down. Unlike a rescue, this counts as no crash."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from contextlib import suppress
@@ -19,8 +17,6 @@ from .active_runs import ActiveRuns
 from .capacity import Capacity
 from .rescuer import Rescuer
 from .run_executor import RunExecutor
-
-__all__ = ["Shutdown"]
 
 _log = logging.getLogger("coterie.workflows")
 

@@ -1,7 +1,5 @@
 """Lets a run use the room and the slot of a step that waits for it. Otherwise the two could deadlock."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Generator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
@@ -20,8 +18,6 @@ from ..storage.commits import joined
 from ..tasks.running_step import RunningStep
 from .capacity import Capacity
 from .queue_limits import Slots
-
-__all__ = ["SlotLender"]
 
 _RETRY_S = 1.0
 """The interval at which a run retries lending its slot while the loan is not possible."""
@@ -57,9 +53,7 @@ class SlotLender:
         return nullcontext()
 
     @contextmanager
-    def _lending_as_step(
-        self, step: RunningStep, awaited: str, *, with_slot: bool
-    ) -> Generator[None, None, None]:
+    def _lending_as_step(self, step: RunningStep, awaited: str, *, with_slot: bool) -> Generator[None]:
         with (
             self._runs.runtime.threads.lending(),
             self._capacity.lending(step.run.record, awaited),

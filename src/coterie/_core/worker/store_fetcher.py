@@ -5,8 +5,6 @@ seconds it also scans the index for non-empty ready queues, in case a hint was l
 round-robin, one batch each. A node never reads a ready queue for which it has no room.
 """
 
-from __future__ import annotations
-
 import asyncio
 import enum
 import itertools
@@ -32,9 +30,6 @@ from .queue_limits import Slots
 from .rescuer import Rescuer
 from .routing import Router
 from .work_sharing import for_each, shares
-
-__all__ = ["StoreFetcher"]
-
 
 _MAX_CLAIMS_PER_COMMIT = 20
 """How many runs one commit claims from a queue with slots, if the engine allows that many keys."""

@@ -1,7 +1,5 @@
 """Executes a run of a task. It has no body, and its outcome is the outcome of its only step."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 
@@ -13,8 +11,6 @@ from ..runs.ready_queues import EXTERNAL, THREADS
 from ..tasks.task import TaskDefinition
 from .owned_run import OwnedRun
 from .step_executor import StepExecutor
-
-__all__ = ["TaskExecutor"]
 
 
 class TaskExecutor:

@@ -1,12 +1,10 @@
 """How a run waits for a timer, a signal or a child, and when it is unloaded from memory while it waits."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable
 from contextlib import aclosing, suppress
 from functools import partial
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from ..concurrency.background import cancel_and_wait
 from ..effects import StepRecord
@@ -22,10 +20,6 @@ from ..runs.state import FOREVER_S, RunRecord, encode
 from ..runs.writer import NewRecord
 from .body_driver import BodyDriver
 from .owned_run import OwnedRun
-
-__all__ = ["Waits"]
-
-T = TypeVar("T")
 
 _CHECK_S = 1.0
 """The interval at which an in-memory wait checks for its signal, and whether all other calls wait too."""
@@ -148,7 +142,7 @@ class Waits:
 
     # Children.
 
-    async def child(self, position: str, waiting: Awaitable[T]) -> T:
+    async def child[T](self, position: str, waiting: Awaitable[T]) -> T:
         """Wait for a child run. Parents leave a crowded node, or their children would find no room."""
         task = asyncio.ensure_future(waiting)
         try:

@@ -1,19 +1,13 @@
 """Helpers for runs that several nodes find at once, and of which only one node can handle each."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import zlib
 from collections.abc import Awaitable, Callable, Sequence
-from typing import TypeVar
 
 from ..errors import Conflict, CorruptData, NotFound
 
-__all__ = ["for_each", "shares"]
-
 _log = logging.getLogger("coterie.workflows")
-T = TypeVar("T")
 
 
 def shares(keys: Sequence[str], nodes: Sequence[str], me: str) -> list[list[str]]:
@@ -27,7 +21,7 @@ def shares(keys: Sequence[str], nodes: Sequence[str], me: str) -> list[list[str]
     return divided
 
 
-async def for_each(work: Callable[[str], Awaitable[T]], keys: Sequence[str]) -> list[T | None]:
+async def for_each[T](work: Callable[[str], Awaitable[T]], keys: Sequence[str]) -> list[T | None]:
     """Call `work` for all keys concurrently, and return the results.
 
     A result is None if the call hit a conflict, or if the run is missing or corrupt.

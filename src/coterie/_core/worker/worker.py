@@ -1,7 +1,5 @@
 """Puts the parts of a node's worker together, starts and stops them, and routes hints to them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Mapping
 from contextlib import AbstractContextManager, suppress
@@ -31,8 +29,6 @@ from .shutdown import Shutdown
 from .slot_lending import SlotLender
 from .store_fetcher import StoreFetcher
 from .table_fetcher import TableFetcher
-
-__all__ = ["Worker"]
 
 _CLAIM_WAIT_S = 10.0
 """How long a node that is shutting down waits for the responses to its claims."""

@@ -1,7 +1,5 @@
 """The basic facts about an app that the console needs before it can render a page."""
 
-from __future__ import annotations
-
 import msgspec
 
 from coterie._core.kernel.command_line import CommandLine
@@ -11,8 +9,6 @@ from coterie._core.locks.declarations import NamedLocks
 from coterie._core.version import __version__
 
 from .registry import query
-
-__all__ = ["About", "about"]
 
 
 class About(msgspec.Struct, frozen=True):

@@ -1,7 +1,5 @@
 """The admin query that lists a node's settings."""
 
-from __future__ import annotations
-
 import msgspec
 
 from coterie._core.kernel.runtime import Runtime
@@ -9,8 +7,6 @@ from coterie._core.kernel.settings.config import NodeConfig, Option, Settings, o
 from coterie._core.ports import mask_url
 
 from .registry import query
-
-__all__ = ["masked", "settings"]
 
 
 class NodeSetting(msgspec.Struct, frozen=True):

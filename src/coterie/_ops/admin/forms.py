@@ -1,7 +1,5 @@
 """Describes declared types as the fields of a form, with which the console starts runs and sends signals."""
 
-from __future__ import annotations
-
 import inspect
 from typing import Any, Literal
 
@@ -22,8 +20,6 @@ from .masking import Secrets, holds_secret
 from .registry import query
 from .run_changes import find_workflow
 from .values import masked_json
-
-__all__ = ["FormField", "form_of"]
 
 _MAX_DEPTH = 3
 """Deeper objects are typed as JSON."""

@@ -1,7 +1,5 @@
 """How API keys, sessions and login links are stored. The gateway writes them, and the doctor reads them."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 import msgspec
@@ -9,8 +7,6 @@ import msgspec
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.ports.context import Principal
 from coterie._core.storage.table import Table
-
-__all__ = ["LAST_USED_INTERVAL_S", "PREFIXES", "ApiKey", "KeyKind", "key_table"]
 
 KeyKind = Literal["API key", "session", "login link"]
 

@@ -1,7 +1,5 @@
 """Admin operations on locks and elections: list holders and waiters, and force a release."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec
@@ -10,8 +8,6 @@ from coterie._core.kernel.runtime import Runtime
 from coterie._core.locks.inspection import KINDS, LockQueueState, deadlocks, force_release, scan_queues
 
 from .registry import Cli, action, query
-
-__all__ = ["Holder", "LockRequestInfo", "LockSummary", "Locks", "locks", "release_lock"]
 
 
 class Holder(msgspec.Struct, frozen=True):

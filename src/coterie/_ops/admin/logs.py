@@ -1,7 +1,5 @@
 """The recent errors of all nodes, and their log levels."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from typing import Annotated
 
@@ -14,9 +12,6 @@ from coterie._core.telemetry.logs import MAX_EXAMPLES, MAX_GROUPS, ErrorGroup, p
 
 from ..reports.logs import ERRORS, LEVELS, SET_LEVELS, LevelChange, NodeLevels
 from .registry import Cli, action, query
-
-__all__ = ["Errors", "LevelDuration", "Levels", "errors", "log_levels", "set_log_level"]
-
 
 LevelDuration = Annotated[
     float,

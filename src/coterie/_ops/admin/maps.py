@@ -1,7 +1,5 @@
 """Admin operations on maps: list them, page through their entries, and change an entry."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any
 
 import msgspec
@@ -16,8 +14,6 @@ from coterie._core.maps.kinds import Map, maps_of
 from .masking import refuse_mask
 from .registry import Cli, Columns, action, find_declared, query
 from .values import Json, Limit, json_of, shown
-
-__all__ = ["MapSummary", "delete_entry", "find_any_map", "find_map", "maps", "put_entry"]
 
 
 class MapSummary(msgspec.Struct, frozen=True):

@@ -5,8 +5,6 @@ Stored data has no types, and may lack names. So `Secrets` collects the secrets 
 then hides them wherever they appear, even if the code has unwrapped them and passed them on.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import math
 import re
@@ -20,8 +18,6 @@ from coterie._core.codec import UNENCODABLE, Codec, encode_hook, fields_of, part
 from coterie._core.codec.descriptions import UNSET_KEY, is_model
 from coterie._core.errors import CoterieError, InvalidArgument
 from coterie._core.telemetry.logs import is_secret_name, mask_secrets
-
-__all__ = ["Secrets", "holds_secret", "masked", "refuse_mask"]
 
 MASK = "(secret)"
 _URL_PASSWORD = re.compile(r"(://[^/@:\s]*:)[^/@\s]+@")

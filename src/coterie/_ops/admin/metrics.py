@@ -1,7 +1,5 @@
 """The cluster's load, now and over the last hour, from metrics that the nodes hold in memory."""
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
@@ -25,8 +23,6 @@ from ..reports.history import (
     Summary,
 )
 from .registry import query
-
-__all__ = ["Activity", "MetricSeries", "RateErrorsDuration", "Top", "activities_by_node", "history", "top"]
 
 
 class ReportedWorkKind(msgspec.Struct, frozen=True):

@@ -1,7 +1,5 @@
 """Admin queries on a cluster's nodes: their addresses, whether they respond, and their locks."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from contextlib import suppress
@@ -15,8 +13,6 @@ from coterie._core.locks.inspection import scan_queues
 from coterie._core.node.status import node_statuses
 
 from .registry import query
-
-__all__ = ["Held", "NodeSummary", "nodes"]
 
 
 class Held(msgspec.Struct, frozen=True):

@@ -1,7 +1,5 @@
 """Admin queries and actions on the queues of runs: their backlog, pauses and limits."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Annotated
 
@@ -21,16 +19,6 @@ from coterie._core.tasks.block import definitions_of
 
 from .registry import Cli, action, find_declared, query
 from .runs import runs_of
-
-__all__ = [
-    "QueueList",
-    "QueueSummary",
-    "describe_limits",
-    "list_queues",
-    "pause_queue",
-    "resume_queue",
-    "set_queue",
-]
 
 _All = Annotated[bool, Cli(help="All queues, and the schedules too.", audited=True)]
 _Slots = Annotated[int | None, Cli(metavar="N", audited=True)]

@@ -13,8 +13,6 @@ The docstring is the command's help, and ends like this:
 `cli/generator.py` builds the commands. This module knows nothing about terminals.
 """
 
-from __future__ import annotations
-
 import functools
 import importlib
 import inspect
@@ -25,34 +23,12 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Annotated, Any, TypedDict, TypeVar, Unpack, get_args, get_origin, get_type_hints
+from typing import Annotated, Any, TypedDict, Unpack, get_args, get_origin, get_type_hints
 
 import msgspec
 
 from coterie._core.errors import InvalidArgument, most_similar
 from coterie._core.kernel.runtime import Runtime
-
-__all__ = [
-    "PROGRESS",
-    "TRAIL",
-    "Cli",
-    "Columns",
-    "Endpoint",
-    "Parameter",
-    "Preview",
-    "Trail",
-    "action",
-    "endpoint_of",
-    "endpoints",
-    "endpoints_in",
-    "find_declared",
-    "parameters_of",
-    "query",
-]
-
-T = TypeVar("T")
-F = TypeVar("F", bound=Callable[..., Awaitable[object]])
-
 
 PROGRESS: ContextVar[Callable[[str], None]] = ContextVar("coterie.admin.progress", default=lambda _: None)
 """The callback through which a long action reports progress to its caller."""
@@ -275,7 +251,7 @@ def _fill(template: str, values: Mapping[str, object]) -> str:
 _ENDPOINT = "__coterie_endpoint__"
 
 
-def _register(**fields: Any) -> Callable[[F], F]:
+def _register[F: Callable[..., Awaitable[object]]](**fields: Any) -> Callable[[F], F]:
     def register(function: F) -> F:
         setattr(function, _ENDPOINT, Endpoint(function, **fields))
         return function
@@ -315,12 +291,14 @@ class _Printing(TypedDict, total=False):
     failed: Callable[[Any], object]
 
 
-def query(command: str, *, data: bool = False, **printing: Unpack[_Printing]) -> Callable[[F], F]:
+def query[F: Callable[..., Awaitable[object]]](
+    command: str, *, data: bool = False, **printing: Unpack[_Printing]
+) -> Callable[[F], F]:
     """Declare a read-only admin function. `Endpoint` explains the parameters."""
     return _register(command=command, data=data, **printing)
 
 
-def action(
+def action[F: Callable[..., Awaitable[object]]](
     command: str,
     *,
     title: str,
@@ -336,7 +314,7 @@ def action(
     return _register(command=command, question=question, count=count, **texts, **printing)
 
 
-def find_declared(kind: str, name: str, known: Mapping[str, T]) -> T:
+def find_declared[T](kind: str, name: str, known: Mapping[str, T]) -> T:
     """Return the declaration called `name`, or raise `InvalidArgument` suggesting a similar name."""
     if name not in known:
         near = most_similar(name[:200], known)

@@ -1,7 +1,5 @@
 """Which actions a run allows. Everything that recommends an action asks `actions_for`."""
 
-from __future__ import annotations
-
 from typing import NamedTuple, Unpack
 
 import msgspec
@@ -23,8 +21,6 @@ from coterie._core.telemetry.logs import redact
 from .registry import query
 from .runs import FilterOptions, filter_in, runs_of
 from .timeline import Inspection, inspect_run
-
-__all__ = ["Advice", "RunAction", "actions_for", "open_calls", "recommended_action", "undone_by_cancel"]
 
 
 class RunAction(msgspec.Struct, frozen=True):
@@ -69,7 +65,7 @@ async def recommended_action(runtime: Runtime, **options: Unpack[FilterOptions])
     for run in await find_runs(runs, checked_filter(runs, filter_in(options)), limit=1):
         try:
             advice = await actions_for(runs, await inspect_run(runs, run.path))
-        except (NotFound, CorruptData):  # It has expired meanwhile, or this reader lacks the key.
+        except NotFound, CorruptData:  # It has expired meanwhile, or this reader lacks the key.
             return None
         return next((each for each in advice.actions if each.action in {"retry", "fork"}), None)
     return None

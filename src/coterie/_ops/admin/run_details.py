@@ -1,7 +1,5 @@
 """Admin queries on one run: its story, its steps and its values."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, NamedTuple
@@ -38,8 +36,6 @@ from .runs import RunSummary, notes_of, runs_of, summarize
 from .text import moment, span
 from .timeline import Inspection, TimelineStep, find_stopped_step, inspect_run, read_attempts
 from .values import masked_json, plain_stored, shown
-
-__all__ = ["RunDetail", "RunValues", "StepValues", "run_output", "run_values", "show_run"]
 
 _MAX_OUTPUT = 8000
 """How many characters of an output are shown."""

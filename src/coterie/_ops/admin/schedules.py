@@ -1,7 +1,5 @@
 """Admin operations on schedules: list due times and tick outcomes, and pause or trigger a schedule."""
 
-from __future__ import annotations
-
 from contextlib import aclosing
 from typing import Literal
 
@@ -16,8 +14,6 @@ from coterie._core.schedules.inspection import ScheduleState, schedule_states
 from coterie._core.schedules.policy import SchedulePolicy
 
 from .registry import action, query
-
-__all__ = ["ScheduleSummary", "TickSummary", "find_schedule", "schedules"]
 
 _MAX_STORED = 100
 """The most stored schedules to list per workflow. Any other can still be requested by name."""

@@ -1,11 +1,7 @@
 """Formats times, counts and lists for display."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from datetime import UTC, datetime
-
-__all__ = ["counted", "listed", "moment", "span"]
 
 
 def moment(seconds: float) -> str:

@@ -1,7 +1,5 @@
 """The timeline of a run: when each step started, how long it took, and its outcome."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from typing import NamedTuple
@@ -20,16 +18,6 @@ from coterie._core.runs.state import RunRecord, Status
 from coterie._core.tasks.block import definitions_of
 from coterie._core.tasks.child_links import linked_child
 from coterie._core.telemetry.logs import redact
-
-__all__ = [
-    "Inspection",
-    "TimelineStep",
-    "find_stopped_step",
-    "has_failed_run",
-    "inspect_run",
-    "read_attempts",
-    "steps_of",
-]
 
 _MAX_READS = 200
 """The most steps for which a delay, a child, or a run of another app, is read."""

@@ -1,7 +1,5 @@
 """The app's values in queries and actions. They are sent as JSON strings, so browsers round no numbers."""
 
-from __future__ import annotations
-
 import json
 import math
 from contextlib import suppress
@@ -14,9 +12,6 @@ from coterie._core.kernel.runtime import Runtime
 
 from .masking import Secrets, masked
 from .registry import Cli
-
-__all__ = ["CliLimit", "Json", "Limit", "json_of", "masked_json", "plain_stored", "shown"]
-
 
 Limit = Annotated[int, msgspec.Meta(ge=1, le=500)]
 """How many rows the console may ask for."""

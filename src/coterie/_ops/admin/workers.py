@@ -1,7 +1,5 @@
 """Admin queries on the processes that run tasks, and on the queues that none of them serves."""
 
-from __future__ import annotations
-
 import asyncio
 import shlex
 from collections import Counter, defaultdict
@@ -21,16 +19,6 @@ from coterie._core.runs.state import RunRecord, Status
 
 from ..reports.health import HEALTH, Death, Health
 from .registry import query
-
-__all__ = [
-    "UnservedQueue",
-    "WorkerList",
-    "WorkerSummary",
-    "has_silent_worker",
-    "list_workers",
-    "serves_queue_of",
-    "unserved_queues",
-]
 
 _SILENT_S = 30.0
 """A Celery worker reports to its node every second. After this long without a report, it hangs."""

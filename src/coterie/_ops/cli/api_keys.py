@@ -1,7 +1,5 @@
 """`coterie security api-keys` and `coterie security login`: credentials for programs and for users."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec
@@ -20,9 +18,6 @@ from ..http.api_keys import ApiKeys
 from .generator import CliProgram, command
 from .options import no_node
 from .output import pick, print_json, print_rows
-
-__all__ = ["Roles", "checked_roles", "create", "list_keys", "login", "revoke"]
-
 
 Roles = Annotated[tuple[str, ...], Cli("--role", help="A role that the credential carries. May be repeated.")]
 _KeyId = Annotated[str, Cli(parse=lambda text: text.removeprefix("ck_")[:16])]

@@ -1,7 +1,5 @@
 """Writes a line to the audit log for each command that is an operator action."""
 
-from __future__ import annotations
-
 import logging
 import os
 import pwd
@@ -14,8 +12,6 @@ from coterie._core.telemetry.log_output import LogFormatter
 from coterie._core.telemetry.logs import redact
 
 from ..admin.registry import TRAIL, Trail
-
-__all__ = ["audited"]
 
 _SHOWN = {
     *("name", "method", "key", "prefix", "run", "paths", "id", "ids", "group", "roles", "number", "node"),

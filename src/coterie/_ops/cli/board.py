@@ -1,7 +1,5 @@
 """The output of `coterie up`: a live table on a terminal, plain lines elsewhere, or JSON lines."""
 
-from __future__ import annotations
-
 import os
 import re
 import sys
@@ -17,8 +15,6 @@ from rich.text import Text
 
 from .output import console, echo, json_line, on_terminal
 from .supervisor import NodeProcess
-
-__all__ = ["Board"]
 
 _COLORS = {"ready": "green", "dead": "red", "given up": "red", "draining": "yellow"}
 

@@ -1,7 +1,5 @@
 """`coterie config`: the settings of a node."""
 
-from __future__ import annotations
-
 import dataclasses
 
 import msgspec
@@ -14,8 +12,6 @@ from ..admin.config import masked
 from .generator import CliProgram, command
 from .options import as_json, name_option, node_options, note_unknown_variables
 from .output import print_json, print_table
-
-__all__ = ["list_settings"]
 
 
 @command("config list", (name_option, node_options, as_json))

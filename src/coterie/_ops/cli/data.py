@@ -1,7 +1,5 @@
 """`coterie data`: move a stopped app to another engine."""
 
-from __future__ import annotations
-
 import time
 from typing import Annotated
 
@@ -14,8 +12,6 @@ from ..data import Copied, copy_data
 from .generator import CliProgram, command, confirm
 from .options import COPY_VARIABLE
 from .output import echo, pick
-
-__all__ = ["copy", "reset_engine"]
 
 _PROGRESS_S = 2.0
 

@@ -1,7 +1,5 @@
 """`coterie doctor`: reports current problems and how to fix them."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import sys
@@ -25,8 +23,6 @@ from ..doctor.diagnosis import Facts
 from ..doctor.doctor import Diagnosis, doctor
 from .generator import CliProgram, command
 from .output import echo, print_json, visible
-
-__all__ = ["diagnose"]
 
 _COLOURS = {"critical": "red", "warning": "yellow", "healing": "green"}
 _MARGIN = " " * 10

@@ -1,7 +1,5 @@
 """`coterie logs errors` and `coterie logs level`: show the nodes' errors, and change their log levels."""
 
-from __future__ import annotations
-
 import time
 from functools import partial
 from typing import Annotated

@@ -8,8 +8,6 @@
 - `@command(words)` is for commands that only make sense on a terminal, or that combine several queries.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import math
@@ -25,7 +23,7 @@ from datetime import datetime
 from enum import Enum
 from pathlib import Path
 from types import NoneType, SimpleNamespace, UnionType
-from typing import Annotated, Any, Literal, TypeVar, Union, get_args, get_origin, get_type_hints
+from typing import Annotated, Any, Literal, Union, get_args, get_origin, get_type_hints
 
 import click
 import msgspec
@@ -46,21 +44,6 @@ from .extensions import installed_extensions
 from .options import CommandWithExamples, load, no_node, read_json, seconds, with_runtime
 from .output import echo, note, pick, print_json, print_rows, suggested, visible
 
-__all__ = [
-    "CliProgram",
-    "File",
-    "Generated",
-    "Length",
-    "Terminal",
-    "comma_separated",
-    "command",
-    "confirm",
-    "generate",
-    "print_result",
-    "view",
-]
-
-T = TypeVar("T")
 _Decorator = Callable[[Callable[..., None]], object]
 
 File = Annotated[Path, click.Path(dir_okay=False, path_type=Path)]
@@ -102,11 +85,13 @@ class CliProgram(Terminal):
     config: NodeConfig
     settings: list[Setting]
 
-    def run(self, body: Callable[[Runtime], Awaitable[T]], *, empty: Callable[[T], bool] | None = None) -> T:
+    def run[T](
+        self, body: Callable[[Runtime], Awaitable[T]], *, empty: Callable[[T], bool] | None = None
+    ) -> T:
         """Connect to the engine and return the result of `body`: see `with_runtime`."""
         return with_runtime(self.app, self.config, body, empty=empty)
 
-    def ask(self, body: Callable[[Runtime], Awaitable[T]]) -> T:
+    def ask[T](self, body: Callable[[Runtime], Awaitable[T]]) -> T:
         """Like `run`, but raise `Unavailable` if no node is running."""
 
         async def if_any(runtime: Runtime) -> T:
@@ -152,7 +137,7 @@ def command(
     return lambda function: _build(words, function, function, shared, acts=acts)
 
 
-def view(
+def view[T](
     function: Callable[..., Awaitable[T]], *, empty: Callable[[T], bool] | None = None
 ) -> Callable[[Callable[[T, SimpleNamespace], None]], Generated]:
     """Generate the command for a query or action, and use the decorated function to print its result.

@@ -1,7 +1,5 @@
 """`coterie init`: writes a small starter project."""
 
-from __future__ import annotations
-
 import os
 import shlex
 from pathlib import Path
@@ -12,8 +10,6 @@ from coterie._core.kernel.declarations import checked_name
 from . import generator
 from .generator import Terminal
 from .options import as_json
-
-__all__ = ["command"]
 
 _PROGRAM = '''\
 from coterie import App

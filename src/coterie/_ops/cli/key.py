@@ -1,14 +1,10 @@
 """`coterie security cluster-key`: generates a cluster key."""
 
-from __future__ import annotations
-
 import secrets
 
 from . import generator
 from .generator import Terminal
 from .options import as_json
-
-__all__ = ["command"]
 
 
 @generator.command("security cluster-key", (as_json,))

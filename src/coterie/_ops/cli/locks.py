@@ -1,7 +1,5 @@
 """`coterie locks`: lists the holders and waiters of locks, and releases a lock by force."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import click
@@ -9,8 +7,6 @@ import click
 from ..admin.locks import Holder, Locks, locks, release_lock
 from .generator import view
 from .output import echo, pick, print_rows, suggested
-
-__all__ = ["list_locks", "release"]
 
 
 @view(locks, empty=lambda found: not found.locks)

@@ -1,7 +1,5 @@
 """The `coterie` command: finds the subcommand, and turns errors into messages and exit codes."""
 
-from __future__ import annotations
-
 import errno
 import importlib
 import sys
@@ -17,8 +15,6 @@ from .extensions import WORDS, installed_commands, installed_extensions, program
 from .options import Group
 from .output import SUGGEST, fail, tolerate_console, usage_error
 from .program import ProgramError, program_error
-
-__all__ = ["EXIT_CODES", "main", "run_group"]
 
 EXIT_CODES = {
     0: "done",

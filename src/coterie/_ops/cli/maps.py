@@ -1,7 +1,5 @@
 """`coterie maps`: read and write maps from the shell."""
 
-from __future__ import annotations
-
 import json
 import sys
 import time
@@ -22,9 +20,6 @@ from ..admin.registry import Cli
 from ..admin.values import json_of
 from .generator import CliProgram, command, view
 from .output import echo, json_line, print_json, print_table, visible
-
-__all__ = ["get", "put", "scan", "watch"]
-
 
 _Prefix = Annotated[str, Cli(help="Only keys that start with this.")]
 _Limit = Annotated[int, Meta(ge=1)] | None

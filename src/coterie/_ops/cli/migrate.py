@@ -1,7 +1,5 @@
 """`coterie migrate`: carries stored data over to this version of Coterie."""
 
-from __future__ import annotations
-
 import sys
 from functools import partial
 
@@ -11,8 +9,6 @@ from coterie._core.ports.engine import mask_url
 
 from .generator import CliProgram, command
 from .output import echo
-
-__all__ = ["migrate_command"]
 
 
 @command("migrate")

@@ -4,8 +4,6 @@ The core and each extension list the modules that define their commands. Such a 
 `GROUPS`, which maps the name of a command group to its help text.
 """
 
-from __future__ import annotations
-
 import functools
 import importlib
 
@@ -33,8 +31,6 @@ from . import (
 from .extensions import installed_commands
 from .generator import Generated, generate
 from .options import Group, ListGroup, epilog
-
-__all__ = ["commands"]
 
 _MODULES = (
     api_keys,

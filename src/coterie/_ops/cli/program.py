@@ -1,7 +1,5 @@
 """Reports errors in the user's application, with Coterie's leading frames stripped from the traceback."""
 
-from __future__ import annotations
-
 import os
 import sys
 import traceback
@@ -10,8 +8,6 @@ from pathlib import Path
 import click
 
 from coterie._core.errors import CoterieError, Outcome
-
-__all__ = ["ProgramError", "program_error"]
 
 # Frames in these folders lead from the command to the application. They are stripped only from the start of a
 # traceback, so calls that the application itself makes are kept.

@@ -1,14 +1,10 @@
 """`coterie queues`: prints the queues of runs. The commands that change them are generated."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 from ..admin.queues import QueueList, QueueSummary, describe_limits, list_queues
 from .generator import view
 from .output import OutputRow, echo, pick, print_rows
-
-__all__ = ["print_queues"]
 
 
 @view(list_queues)

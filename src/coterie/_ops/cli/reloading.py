@@ -3,8 +3,6 @@
 The parent does not import the application, so an error in an edited file stops only the node.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import select
@@ -22,8 +20,6 @@ from coterie._core.node.settings import resolve
 from .generator import Terminal
 from .output import echo, json_line
 from .sources import folder_of, forget_bytecode, is_source
-
-__all__ = ["STOP_SIGNALS", "parent_pipe", "run_reloading"]
 
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 

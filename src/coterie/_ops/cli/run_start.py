@@ -1,7 +1,5 @@
 """`coterie runs start`: starts a task or a workflow by name, and can wait for its result."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys
@@ -22,8 +20,6 @@ from ..admin.values import Json
 from .audit import audited
 from .generator import CliProgram, command
 from .output import echo, json_line, note, suggested, visible
-
-__all__ = ["start"]
 
 _CHECK_NODES_S = 1.0
 

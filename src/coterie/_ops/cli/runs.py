@@ -1,7 +1,5 @@
 """`coterie runs`: finds, counts, shows and changes the runs of tasks and workflows."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections.abc import Iterator, Mapping
@@ -63,18 +61,6 @@ from .output import (
     visible,
 )
 from .workflow_timeline import lines
-
-__all__ = [
-    "cancel",
-    "count",
-    "delete",
-    "fork",
-    "list_page",
-    "retry",
-    "show",
-    "signal",
-    "terminate",
-]
 
 _MAX_SHOWN = 400
 """The maximum number of characters shown of a value."""

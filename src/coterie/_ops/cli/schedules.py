@@ -1,7 +1,5 @@
 """`coterie schedules`: lists schedules with their next tick, current node and history, and backfills."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from functools import partial
 from typing import Annotated
@@ -14,8 +12,6 @@ from coterie._core.kernel.runtime import Runtime
 from ..admin.schedules import ScheduleSummary, TickSummary, find_schedule, schedules
 from .generator import CliProgram, command
 from .output import OutputRow, echo, moment, pick, print_json, print_rows, span, suggested
-
-__all__ = ["backfill", "list_schedules"]
 
 
 @command("schedules list")

@@ -1,7 +1,5 @@
 """Finds and polls the application's Python files, for `--reload`."""
 
-from __future__ import annotations
-
 import os
 import sys
 import time
@@ -16,8 +14,6 @@ from coterie._core.node.target import module_of
 from .generator import Terminal
 from .output import fail
 from .program import ProgramError
-
-__all__ = ["Sources", "folder_of", "forget_bytecode", "is_source"]
 
 _POLL_INTERVAL_S = 0.3
 _FOREIGN = ("__pycache__", "node_modules", "site-packages")

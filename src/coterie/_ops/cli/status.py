@@ -1,7 +1,5 @@
 """`coterie status`: shows the running nodes and their health."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Sequence
 
@@ -11,8 +9,6 @@ from coterie._core.node import App, NodeConfig, NodeStatus
 from .generator import CliProgram, command
 from .options import connected, no_node
 from .output import OutputRow, advise, echo, print_json, print_rows, span
-
-__all__ = ["block_lines", "show_status"]
 
 _IN_TABLE = frozenset({"membership", "detection"})
 """The blocks whose status is already shown in columns of the table."""

@@ -1,7 +1,5 @@
 """Supervises node processes from their parent: starts them, watches them, and restarts them if they die."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os
@@ -15,8 +13,6 @@ from typing import Any
 
 from coterie._core.concurrency.background import cancel_and_wait, wait_at_most
 from coterie._core.kernel.settings.config import DEFAULT_DRAIN_S
-
-__all__ = ["NodeProcess", "ProcessSupervisor", "Restarts", "node_arguments"]
 
 _MAX_LINE = 64 * 1024
 _LAST_LINES_S = 1.0

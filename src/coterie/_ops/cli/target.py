@@ -1,7 +1,5 @@
 """Finds a command's TARGET: either its first argument, or a setting in a file in the current folder."""
 
-from __future__ import annotations
-
 import sys
 import tomllib
 from importlib.machinery import PathFinder
@@ -13,8 +11,6 @@ import click
 from coterie._core.errors import InvalidArgument, InvalidConfiguration, most_similar
 from coterie._core.kernel.settings.config import CONFIG_FILE
 from coterie._core.ranges import check_known
-
-__all__ = ["is_surely_target", "is_target", "named_program", "omitted_target"]
 
 
 def named_program() -> str | None:

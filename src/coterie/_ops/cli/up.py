@@ -1,7 +1,5 @@
 """`coterie up`: runs and supervises several nodes of an app on this machine."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import signal
@@ -31,8 +29,6 @@ from .options import as_json, load, node_options, note_exposed
 from .output import on_terminal
 from .sources import Sources
 from .supervisor import NodeProcess, ProcessSupervisor, node_arguments
-
-__all__ = ["command"]
 
 
 @generator.command("up", (node_options, as_json))

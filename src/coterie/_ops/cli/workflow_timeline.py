@@ -1,7 +1,5 @@
 """Draws the steps of a run as a timeline, for a terminal."""
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Iterator, Mapping, Sequence
@@ -11,8 +9,6 @@ import click
 from ..admin.run_details import StepValues
 from ..admin.timeline import TimelineStep
 from .output import json_line, moment, prints_unicode, span, visible
-
-__all__ = ["lines"]
 
 _MAX_LINES = 100
 """The maximum number of steps shown. JSON output has all steps."""

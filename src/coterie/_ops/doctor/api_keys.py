@@ -1,7 +1,5 @@
 """Finds the API keys that callers still use, although they expire soon or have expired. No I/O."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator
 from shlex import quote
@@ -13,8 +11,6 @@ from coterie._core.ranges import DAY_S
 from ..admin.key_records import LAST_USED_INTERVAL_S, ApiKey
 from ..admin.text import span
 from .checks import CHECKS, Finding
-
-__all__ = ["expiring_keys"]
 
 _NOTICE_S = 14 * DAY_S
 """How long before its expiry a key is reported."""

@@ -1,24 +1,11 @@
 """The checks of `coterie doctor`, with the urgency, consequence and remedy of each kind of finding."""
 
-from __future__ import annotations
-
 from shlex import quote
 from typing import Literal, NamedTuple
 
 import msgspec
 
 from coterie._core.telemetry.logs import redact
-
-__all__ = [
-    "CAUSES",
-    "CHECKS",
-    "ENGINE_DOWN",
-    "DoctorCheck",
-    "DoctorChecks",
-    "Finding",
-    "Urgency",
-    "command_of",
-]
 
 Urgency = Literal["critical", "warning", "healing"]
 """`critical`: act now. `warning`: act soon. `healing`: no action is needed."""

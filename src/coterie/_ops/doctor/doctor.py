@@ -1,7 +1,5 @@
 """Gathers facts for `coterie doctor` from the nodes and the engine. `diagnosis` evaluates the facts."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable
 from contextlib import suppress
@@ -40,8 +38,6 @@ from .api_keys import expiring_keys
 from .backlogs import backlogs
 from .checks import Finding
 from .diagnosis import LAG_S, MAX_COUNTED, Facts, diagnose
-
-__all__ = ["Diagnosis", "doctor", "gather"]
 
 _ENGINE_TIMEOUT_S = 5.0
 

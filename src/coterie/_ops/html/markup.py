@@ -1,11 +1,7 @@
 """Builds HTML and SVG elements, and escapes their content."""
 
-from __future__ import annotations
-
 import html
 from collections.abc import Iterable, Iterator
-
-__all__ = ["Markup", "element"]
 
 _EMPTY = frozenset({"br", "input", "line", "meta", "path", "polyline", "rect"})
 """Elements that are written without an end tag when nothing is in them."""

@@ -1,15 +1,11 @@
 """The HTML skeleton and the style that all pages share."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 from collections.abc import Iterable
 from dataclasses import dataclass
 
 from .markup import Markup, element
-
-__all__ = ["Template"]
 
 # Each colour has a light and a dark variant. --accent is reserved for things that a person must act on.
 _STYLE = """

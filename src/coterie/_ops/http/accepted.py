@@ -1,7 +1,5 @@
 """The connection limit and timeout checks that all of the gateway's protocols share."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from abc import abstractmethod
@@ -15,8 +13,6 @@ from coterie._core.telemetry.repeats import LogRateLimiter
 from .config import GatewayConfig
 from .floods import SilentConnections, host_of
 from .request import ASGIApp
-
-__all__ = ["AcceptedClient", "AcceptedConnections", "too_many_connections"]
 
 _log = logging.getLogger("coterie.gateway")
 _READ_BYTES = 16 * 1024

@@ -1,7 +1,5 @@
 """Access control: checks the bearer token, or guards against cross-site requests if there is no token."""
 
-from __future__ import annotations
-
 import hmac
 import ipaddress
 from urllib.parse import urlsplit
@@ -15,8 +13,6 @@ from .exchange import OWN_SERVER, Exchange
 from .guard import RequestGuard
 from .problems import HttpError
 from .request import Headers
-
-__all__ = ["OPEN_PATHS", "Access", "check_same_site", "is_from_loopback", "unauthorized"]
 
 OPEN_PATHS = frozenset({"/healthz", "/readyz"})
 """The paths that need no token. Health probes send none, and the responses contain no secrets."""

@@ -1,7 +1,5 @@
 """API keys, sessions and login links: random bearer secrets of which only a hash is stored."""
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import re

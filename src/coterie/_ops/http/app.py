@@ -1,7 +1,5 @@
 """A node's ASGI app, which limits, authenticates and counts each request and passes it to a route."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math
@@ -28,8 +26,6 @@ from .operators import Console, ConsoleParts
 from .problems import NO_ROUTE, PROBLEM_HEADERS, Problem, ResponseHeaders, internal_problem, problem_of
 from .request import Disconnected, Receive, Scope, Send, check_head
 from .tracing import end_span
-
-__all__ = ["Gateway", "Route"]
 
 logger: logging.Logger = logging.getLogger("coterie.gateway")
 _MAX_POLL_S = 60.0

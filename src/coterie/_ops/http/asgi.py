@@ -1,7 +1,5 @@
 """Adapts a request of aiohttp's server to the ASGI interface."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Callable
@@ -15,8 +13,6 @@ from multidict import CIMultiDict
 from .exchange import OWN_SERVER, WITHOUT_BODY
 from .handler import invalid
 from .request import AsgiMessage, Scope
-
-__all__ = ["HttpCall"]
 
 _EXTENSIONS: dict[str, object] = {"websocket.http.response": {}, OWN_SERVER: {}}
 _VERSIONS = {HttpVersion10: "1.0", HttpVersion11: "1.1"}

@@ -1,7 +1,5 @@
 """Identifies the caller from a bearer token, an API key, a session or a client certificate."""
 
-from __future__ import annotations
-
 import ssl
 from contextlib import suppress
 from functools import partial
@@ -24,7 +22,6 @@ from .request import cookie
 if TYPE_CHECKING:
     from .oidc import Issuer
 
-__all__ = ["AuthenticatingAccess"]
 
 ANONYMOUS = Principal("anonymous", "")
 

@@ -1,7 +1,5 @@
 """Connections of the HTTP server: aiohttp reads and writes HTTP/1.1, within the limits of the gateway."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from contextlib import suppress
@@ -21,8 +19,6 @@ from .exchange import PEER
 from .handler import SENT, RequestHandler, head_too_large, invalid
 from .problems import PROBLEM_HEADERS, HttpError, ResponseHeaders, coterie_problem, http_problem
 from .websocket import WebSocketCall, wants_websocket
-
-__all__ = ["HttpConnection"]
 
 _log = logging.getLogger("coterie.gateway")
 

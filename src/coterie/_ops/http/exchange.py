@@ -1,7 +1,5 @@
 """One HTTP request and its response, as the gateway's routes see them."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from http import HTTPStatus
@@ -13,18 +11,6 @@ from coterie._core.telemetry.tracing import Span
 from .guard import RequestGuard
 from .problems import HttpError, ResponseHeaders
 from .request import Headers, Receive, Scope, Send
-
-__all__ = [
-    "JSON",
-    "NDJSON",
-    "OWN_SERVER",
-    "PEER",
-    "WITHOUT_BODY",
-    "Exchange",
-    "StreamFormat",
-    "WebSocketExchange",
-]
-
 
 JSON: ResponseHeaders = [(b"content-type", b"application/json")]
 OWN_SERVER = "coterie.server"

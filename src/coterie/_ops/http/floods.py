@@ -1,13 +1,6 @@
 """Keeps a flood of silent connections from locking other clients out."""
 
-from __future__ import annotations
-
 import asyncio
-from typing import Generic, TypeVar
-
-__all__ = ["SilentConnections", "host_of"]
-
-T = TypeVar("T")
 
 
 def host_of(transport: asyncio.BaseTransport) -> str:
@@ -15,7 +8,7 @@ def host_of(transport: asyncio.BaseTransport) -> str:
     return str((transport.get_extra_info("peername") or ("",))[0])
 
 
-class SilentConnections(Generic[T]):
+class SilentConnections[T]:
     """Connections that have yet to send a request, by host."""
 
     def __init__(self) -> None:

@@ -1,7 +1,5 @@
 """Cancels a request that takes too long, or whose client has disconnected."""
 
-from __future__ import annotations
-
 import asyncio
 import enum
 from collections.abc import Awaitable, Callable
@@ -12,8 +10,6 @@ from coterie._core.errors import DeadlineExceeded, Unavailable
 
 from .problems import HttpError
 from .request import Disconnected, Receive
-
-__all__ = ["RequestGuard"]
 
 _QUICK_S = 0.05
 """Requests that finish within this time are not monitored."""

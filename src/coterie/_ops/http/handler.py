@@ -3,8 +3,6 @@
 `test_http_limits.py` and `test_http_framing.py` fail if that behavior changes.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import NoReturn
@@ -18,8 +16,6 @@ from aiohttp.streams import EMPTY_PAYLOAD
 from coterie._core.ranges import DAY_S
 
 from .problems import HttpError
-
-__all__ = ["SENT", "RequestHandler", "head_too_large", "invalid"]
 
 _BUFFERED_BYTES = 32 * 1024
 """Up to twice this much of a body is buffered for the app before reading pauses."""

@@ -1,7 +1,5 @@
 """TLS for the gateway. Unlike `create_server(ssl=...)`, this limits handshakes and reloads certificates."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import socket
@@ -18,8 +16,6 @@ from coterie._core.telemetry.repeats import LogRateLimiter
 
 from .config import GatewayConfig
 from .floods import SilentConnections, host_of
-
-__all__ = ["Https"]
 
 _log = logging.getLogger("coterie.gateway")
 

@@ -1,7 +1,5 @@
 """Cookie sessions for browsers. A session starts with a one-time login link."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
@@ -15,8 +13,6 @@ from .api_keys import ApiKeys
 from .config import GatewayConfig
 from .exchange import Exchange
 from .request import cookie
-
-__all__ = ["SESSION", "Login"]
 
 SESSION = "__Host-coterie"
 # A login link carries its secret in the URL fragment, which never reaches a server log. Using the link takes

@@ -1,7 +1,5 @@
 """Verifies the tokens of an OpenID Connect issuer, following RFC 8725 (JWT Best Current Practices)."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import logging
@@ -20,8 +18,6 @@ from coterie._core.ports.context import Principal
 from coterie._core.ports.tls import strict_tls
 
 from .config import OidcConfig, is_secure_url
-
-__all__ = ["Issuer"]
 
 _log = logging.getLogger("coterie.gateway")
 

@@ -5,8 +5,6 @@ POST /console/api/NAME          a query or an action, with its arguments as a JS
 POST /console/api/NAME/preview  what the action would do, to how many runs, and its command
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import functools
@@ -45,8 +43,6 @@ from .config import LOOPBACK_HOSTS, GatewayConfig
 from .exchange import JSON, Exchange
 from .problems import HttpError
 from .request import read_body
-
-__all__ = ["Console", "ConsoleParts"]
 
 _HEADERS = [
     (

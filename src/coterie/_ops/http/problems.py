@@ -5,8 +5,6 @@ A client learns what was wrong, whether the call may still have had an effect (`
 the identifier of that log entry.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from http import HTTPStatus
@@ -36,21 +34,6 @@ from coterie._core.errors import (
     TooLarge,
     Unavailable,
 )
-
-__all__ = [
-    "NO_ROUTE",
-    "PROBLEM_HEADERS",
-    "STATUSES",
-    "ArgumentFault",
-    "BadArguments",
-    "HttpError",
-    "Problem",
-    "ResponseHeaders",
-    "coterie_problem",
-    "http_problem",
-    "internal_problem",
-    "problem_of",
-]
 
 ResponseHeaders = list[tuple[bytes, bytes]]
 

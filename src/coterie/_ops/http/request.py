@@ -1,26 +1,11 @@
 """Reads a request: its headers, and its body up to a limit."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, MutableMapping
 from typing import Any
 
 from coterie._core.errors import TooLarge
 
 from .problems import HttpError
-
-__all__ = [
-    "ASGIApp",
-    "AsgiMessage",
-    "Disconnected",
-    "Headers",
-    "Receive",
-    "Scope",
-    "Send",
-    "check_head",
-    "cookie",
-    "read_body",
-]
 
 Scope = MutableMapping[str, Any]
 AsgiMessage = MutableMapping[str, Any]

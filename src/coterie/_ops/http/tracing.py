@@ -1,7 +1,5 @@
 """The request id and the span of an HTTP request."""
 
-from __future__ import annotations
-
 import re
 
 from coterie._core.ports import Entropy
@@ -9,8 +7,6 @@ from coterie._core.ports.context import Metadata, context_of
 from coterie._core.telemetry.tracing import Span, carrier_in, child_span, resumed_span, trace_ids
 
 from .exchange import Exchange
-
-__all__ = ["end_span", "start_span"]
 
 _REQUEST_ID = re.compile(rb"[\w.:=+/@-]{1,128}")
 

@@ -1,7 +1,5 @@
 """Adapts a WebSocket of aiohttp's server to the ASGI interface."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress
@@ -11,8 +9,6 @@ from aiohttp import WSMsgType, web
 from .asgi import HttpCall
 from .handler import invalid
 from .request import AsgiMessage
-
-__all__ = ["WebSocketCall", "wants_websocket"]
 
 _CLOSE_S = 0.5
 """How long the client may take to complete the closing handshake."""

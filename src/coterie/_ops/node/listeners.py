@@ -1,7 +1,5 @@
 """Builds a node's gateway from the routes of its extensions, and opens its listeners."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack
 
@@ -12,8 +10,6 @@ from coterie._core.node.extensions import extensions_of
 from ..http import Gateway, GatewayConfig, HttpListener, HttpServer
 from ..http.operators import ConsoleParts
 from .metrics import NodeMetrics
-
-__all__ = ["NodeHttp"]
 
 
 class NodeHttp:

@@ -1,7 +1,5 @@
 """Collects a node's metrics, measures its event loop lag, and retains the last hour of history."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable, Iterator
 from operator import attrgetter
@@ -16,8 +14,6 @@ from coterie._core.version import __version__
 from ..http import Gateway, HttpServer
 from ..reports import process
 from ..reports.history import DETAIL, FRAME_S, SUMMARIES, MetricHistory, Snapshot
-
-__all__ = ["NodeMetrics"]
 
 _PROBE_S = 0.25
 

@@ -1,7 +1,5 @@
 """The block that reports to `coterie doctor` on the health of a node, its peers and the engine."""
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 import math
@@ -22,8 +20,6 @@ from coterie._core.ports.store import RemembersFailure
 from coterie._core.runs.external_pool import ExternalPool
 from coterie._core.telemetry.failures import RECENT_S, Failing
 from coterie._core.telemetry.log_output import LogHandler
-
-__all__ = ["DEATHS_S", "HEALTH", "Death", "Health", "HealthBlock", "Probe"]
 
 DEATHS_S = 900.0
 _PROBE_TIMEOUT_S = 2.5

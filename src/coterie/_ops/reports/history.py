@@ -4,35 +4,17 @@ Queries specify a period by how long ago it ended, and the node uses its monoton
 not agree.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from operator import attrgetter
-from typing import Annotated, TypeAlias, TypeVar
+from typing import Annotated
 
 import msgspec
 
 from coterie._core.cluster.node_requests import NodeRequest
 from coterie._core.ports.usage import Usage
 from coterie._core.telemetry.red import Key, Reading
-
-__all__ = [
-    "DETAIL",
-    "FRAME_S",
-    "KEPT_S",
-    "MAX_WINDOW_S",
-    "SUMMARIES",
-    "MetricHistory",
-    "MetricsDetail",
-    "Period",
-    "Periods",
-    "Snapshot",
-    "Summary",
-]
-
-K = TypeVar("K")
 
 FRAME_S = 5.0
 KEPT_S = 3600.0
@@ -50,7 +32,7 @@ class Period(msgspec.Struct, frozen=True, array_like=True, gc=False):
     length_s: Annotated[float, msgspec.Meta(gt=0, le=MAX_WINDOW_S)]
 
 
-Periods: TypeAlias = Annotated[list[Period], msgspec.Meta(max_length=MAX_PERIODS)]
+Periods = Annotated[list[Period], msgspec.Meta(max_length=MAX_PERIODS)]
 
 
 class Snapshot(msgspec.Struct, frozen=True):
@@ -185,7 +167,7 @@ def _summary(frames: Sequence[_Frame]) -> Summary | None:
     )
 
 
-def _over_time(frames: Sequence[Mapping[K, Reading]]) -> dict[K, Reading]:
+def _over_time[K](frames: Sequence[Mapping[K, Reading]]) -> dict[K, Reading]:
     """Add up consecutive readings. `pending` is a gauge, so it is taken from the last frame."""
     found: defaultdict[K, list[Reading]] = defaultdict(list)
     for frame in frames:

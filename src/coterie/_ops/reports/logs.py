@@ -1,7 +1,5 @@
 """The block that reports a node's recent errors and changes its log levels at run time."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Iterable
@@ -14,8 +12,6 @@ from coterie._core.kernel.settings.config import NodeConfig, Settings, options_o
 from coterie._core.telemetry import Family, counter
 from coterie._core.telemetry.log_output import LogHandler
 from coterie._core.telemetry.logs import ErrorGroup, ErrorGroups, add_context, conceal, parse_levels
-
-__all__ = ["ERRORS", "LEVELS", "SET_LEVELS", "LevelChange", "LogBlock", "NodeErrors", "NodeLevels"]
 
 _log = logging.getLogger("coterie.logs")
 _configured: dict[str, int] = {}

@@ -1,7 +1,5 @@
 """Metrics of the process, under the names that all Prometheus clients use."""
 
-from __future__ import annotations
-
 import gc
 import os
 import resource
@@ -12,8 +10,6 @@ from contextlib import suppress
 from pathlib import Path
 
 from coterie._core.telemetry.metrics import Family, counter, counters, gauge
-
-__all__ = ["cpu_s", "memory_bytes", "process_families"]
 
 
 def cpu_s() -> float:

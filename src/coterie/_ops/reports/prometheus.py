@@ -3,8 +3,6 @@
 prometheus_client is imported at the first scrape rather than at startup, because importing it takes 20 ms.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator
 from itertools import accumulate
@@ -14,8 +12,6 @@ from coterie._core.telemetry.metrics import Distribution, Family
 
 if TYPE_CHECKING:
     from prometheus_client.metrics_core import Metric
-
-__all__ = ["render"]
 
 
 def render(families: Iterable[Family], accept: str = "") -> tuple[bytes, str]:

@@ -2,8 +2,6 @@
 
 from django.db import migrations, models
 
-__all__ = ["Migration"]
-
 
 class Migration(migrations.Migration):
     dependencies = (("coterie", "0002_admin"),)

@@ -9,31 +9,13 @@ Other applications can write data that a `Record` cannot represent. Engines conv
 * A record without a value gets an empty value and the header `TOMBSTONE`.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Coroutine, Hashable, Mapping, Sequence
-from typing import NamedTuple, Protocol, TypeVar, cast
+from typing import NamedTuple, Protocol, cast
 
 from coterie._core.ports.log import Bounds, LogGuarantees, Record, Segment
 
 from .queue import ExternalQueue
-
-__all__ = [
-    "ESCAPE",
-    "TOMBSTONE",
-    "CommittedOffset",
-    "ConsumerGroup",
-    "ExternalTopic",
-    "GroupDescription",
-    "OpenTopic",
-    "PartitionId",
-    "Rebalance",
-    "SharedClients",
-    "TopicDescription",
-    "as_bytes",
-    "as_text",
-]
 
 ESCAPE = "\N{REPLACEMENT CHARACTER}"
 """The first character of a string that encodes binary data. See `as_text`."""
@@ -158,16 +140,13 @@ class _Closable(Protocol):
     async def close(self) -> None: ...
 
 
-C = TypeVar("C", bound=_Closable)
-
-
 class SharedClients:
     """The clients of one node's external topics. Topics with the same brokers and login share them."""
 
     def __init__(self) -> None:
         self._clients: dict[Hashable, _Closable] = {}
 
-    def get(self, key: Hashable, create: Callable[[], C]) -> C:
+    def get[C: _Closable](self, key: Hashable, create: Callable[[], C]) -> C:
         """Return the client for `key`, calling `create` the first time."""
         if key not in self._clients:
             self._clients[key] = create()

@@ -8,8 +8,6 @@ Unlike a `Log`, a queue has no offsets and cannot be read again. The contract:
 * An acknowledgement can be lost. In that case the message is also delivered again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from typing import Protocol, runtime_checkable
 
@@ -17,8 +15,6 @@ import msgspec
 
 from coterie._core.ports.log import Record
 from coterie.errors import InvalidArgument
-
-__all__ = ["ExternalQueue", "QueueMessage", "Unroutable"]
 
 
 class QueueMessage(msgspec.Struct, frozen=True, gc=False):

@@ -4,8 +4,6 @@ It provides neither a Store nor a Log. `rows` implements the `Rows` port, and `s
 cluster and creates the table.
 """
 
-from __future__ import annotations
-
 from coterie.engines.api import EngineDescriptor
 
 __all__ = ["ENGINE"]

@@ -1,7 +1,5 @@
 """The URL of a keyspace on Cassandra."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Annotated
 
@@ -10,8 +8,6 @@ from coterie._core.ranges import Range, StringPattern, Timeout
 from coterie.errors import InvalidConfiguration
 
 from ..urls import CERTIFICATES, ClientConfig, login_of, servers_of
-
-__all__ = ["CassandraConfig"]
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -1,7 +1,5 @@
 """The `Rows` port on Cassandra. Each key is a partition, and a row's number is its write timestamp."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time
@@ -20,8 +18,6 @@ from coterie.errors import CoterieError, InvalidConfiguration, Outcome, TooLarge
 
 from .config import CassandraConfig
 from .session import CassandraSession, open_session
-
-__all__ = ["CassandraRows"]
 
 _log = logging.getLogger("coterie.cassandra")
 

@@ -1,7 +1,5 @@
 """Connects to Cassandra, and creates the table if it is missing. All functions here block."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 from uuid import NAMESPACE_URL, uuid5
 
@@ -11,8 +9,6 @@ from cassandra.cluster import EXEC_PROFILE_DEFAULT, Cluster, ExecutionProfile, S
 from cassandra.query import PreparedStatement, tuple_factory
 
 from .config import CassandraConfig
-
-__all__ = ["CassandraSession", "cluster_of", "open_session"]
 
 _SPECULATE_S = 0.5
 """How long to wait before also sending a request to the next member (speculative execution)."""

@@ -4,8 +4,6 @@ The Store logic is in `coterie.engines.records`. Start with `server`, which maps
 entries and transactions; `client` speaks the HTTP API. See decision 80.
 """
 
-from __future__ import annotations
-
 from coterie.engines.api import EngineDescriptor
 
 __all__ = ["ENGINE"]

@@ -1,7 +1,5 @@
 """A client for Consul's HTTP API. It uses one agent until that fails, and then the next."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 from http import HTTPStatus
@@ -13,8 +11,6 @@ from coterie.engines.api import Entropy
 from coterie.errors import InvalidConfiguration, Outcome, PermissionDenied, TooLarge, Unavailable
 
 from ..records.small import MembersConfig
-
-__all__ = ["ConsulClient", "ConsulConfig", "denied"]
 
 _MAX_REQUEST_BYTES = 512 * 1024
 """The maximum request size. An agent disconnects during a much larger request, which hides the outcome."""

@@ -1,7 +1,5 @@
 """Opens the engine for Consul."""
 
-from __future__ import annotations
-
 from contextlib import aclosing
 
 from coterie.engines.api import Clock, Entropy, StoreGuarantees
@@ -11,8 +9,6 @@ from ..records.requests import Requests
 from .client import ConsulConfig
 from .guarantees import guarantees
 from .server import Consul
-
-__all__ = ["describe", "open_engine"]
 
 
 async def open_engine(url: str, *, clock: Clock, entropy: Entropy) -> RecordEngine:

@@ -4,8 +4,6 @@ An entry's `ModifyIndex` is the record's version, and its `Flags` hold the lease
 becomes one request to the `txn` endpoint.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Sequence
 from http import HTTPStatus
@@ -19,8 +17,6 @@ from ..records import END, KEY, ConditionFailed, StoredRecord, TransactionPlan
 from ..records.server import TOUCH, RecordWrite
 from ..records.small import common_prefix, escaped, unescaped
 from .client import ConsulClient, ConsulConfig, denied
-
-__all__ = ["Consul"]
 
 _REVISION_KEY = b"r"
 """The key of a record that every writing transaction overwrites, so its version is the Store's revision."""
@@ -109,7 +105,7 @@ class Consul:
         pairs, _ = await self._read([self._tree(KEY)])
         return [_record(each) for each in pairs if each.flags == lease]
 
-    async def states(self, prefix: bytes) -> AsyncGenerator[tuple[list[StoredRecord], int], None]:
+    async def states(self, prefix: bytes) -> AsyncGenerator[tuple[list[StoredRecord], int]]:
         """Yield a scan whenever the prefix may have changed.
 
         For a prefix without keys, Consul's index is that of the latest write by any program. So a scan that

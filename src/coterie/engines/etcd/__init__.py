@@ -4,8 +4,6 @@ Start with `store`, which implements the port. `client` calls the cluster's memb
 their API, and `compaction` keeps etcd's history from filling its storage quota. See decision 7.
 """
 
-from __future__ import annotations
-
 from coterie.engines.api import EngineDescriptor
 
 __all__ = ["ENGINE"]

@@ -1,7 +1,5 @@
 """The gRPC client for etcd. It logs in, applies timeouts, and retries on other members when that is safe."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from pathlib import Path
@@ -18,8 +16,6 @@ from .config import EtcdConfig
 from .messages import RANGE, AuthenticateRequest, AuthenticateResponse, RangeRequest, RangeResponse
 from .refusals import FailedCall, failed_call
 from .watchdog import Watchdog
-
-__all__ = ["EtcdClient"]
 
 _FIRST_BACKOFF_S = 0.02
 _LONGEST_BACKOFF_S = 0.5
@@ -199,7 +195,7 @@ class EtcdClient:
             response: bytes = await self._method(member, RANGE)(
                 request.SerializeToString(), timeout=_TERM_TIMEOUT_S, metadata=metadata
             )
-        except (grpc.aio.AioRpcError, grpc.aio.UsageError):
+        except grpc.aio.AioRpcError, grpc.aio.UsageError:
             return b""
         return response
 

@@ -4,8 +4,6 @@ etcd keeps every version of every key until somebody compacts its history, and t
 database has reached a quota, by default 2 GB.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import deque
@@ -15,8 +13,6 @@ from coterie.errors import CoterieError
 from .client import EtcdClient
 from .messages import CompactionRequest, RangeRequest
 from .refusals import Compacted
-
-__all__ = ["Compactor"]
 
 _log = logging.getLogger("coterie.etcd")
 

@@ -1,7 +1,5 @@
 """The settings of the etcd engine, parsed from its URL."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Annotated
 
@@ -11,8 +9,6 @@ from coterie.engines.api import mask_url
 from coterie.errors import InvalidConfiguration
 
 from ..urls import CERTIFICATES, ClientConfig, login_of, servers_of
-
-__all__ = ["EtcdConfig"]
 
 
 @dataclass(frozen=True, kw_only=True)

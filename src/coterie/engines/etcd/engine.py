@@ -1,7 +1,5 @@
 """Opens and closes the engine for etcd."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Iterable
@@ -20,8 +18,6 @@ from .config import EtcdConfig
 from .guarantees import guarantees
 from .messages import MemberListResponse, RangeRequest, StatusResponse
 from .store import EtcdStore
-
-__all__ = ["EtcdEngine", "open_engine"]
 
 _STATUS = "/etcdserverpb.Maintenance/Status"
 _MEMBERS = "/etcdserverpb.Cluster/MemberList"

@@ -4,8 +4,6 @@ etcd cannot compare numbers. So a commit checks that its fences have not changed
 them. If one has, the response has its new token, and the commit is tried again.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Sequence
 from typing import NamedTuple
@@ -14,8 +12,6 @@ from coterie._core.engines.common.commits import stale_token
 from coterie.engines.api import Fence
 
 from .messages import Compare, KeyValue, RequestOp, compare_absent, compare_mod, put_op
-
-__all__ = ["Fences"]
 
 _MAX_KNOWN = 4096
 

@@ -1,13 +1,9 @@
 """What the store guarantees, by the number of members and their version."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from coterie import Durability
 from coterie.engines.api import Consistency, Guarantees, SharingScope, StoreGuarantees
-
-__all__ = ["CONFIGURATIONS", "guarantees"]
 
 _STALE_READS_FIXED = (3, 6, 9)
 """Versions before this one may return stale reads."""

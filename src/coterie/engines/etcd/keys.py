@@ -1,9 +1,5 @@
 """Maps the Store's keys to etcd's keys, and back."""
 
-from __future__ import annotations
-
-__all__ = ["EtcdKeys"]
-
 
 class EtcdKeys:
     """Translates between the store's keys and etcd's, which begin with the prefix of the URL."""

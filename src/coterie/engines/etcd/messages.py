@@ -1,41 +1,8 @@
 """The messages of etcd's API, with the fields that the engine uses. Source: `rpc.proto` and `kv.proto`."""
 
-from __future__ import annotations
-
 from google.protobuf.message import Message
 
 from .proto import message, number
-
-__all__ = [
-    "DELETE",
-    "RANGE",
-    "AuthenticateRequest",
-    "AuthenticateResponse",
-    "CompactionRequest",
-    "Compare",
-    "Event",
-    "KeyValue",
-    "LeaseGrantRequest",
-    "LeaseRequest",
-    "LeaseResponse",
-    "MemberListResponse",
-    "RangeRequest",
-    "RangeResponse",
-    "RequestOp",
-    "Response",
-    "StatusResponse",
-    "TxnRequest",
-    "TxnResponse",
-    "WatchCreateRequest",
-    "WatchRequest",
-    "WatchResponse",
-    "compare_absent",
-    "compare_mod",
-    "compare_older",
-    "delete_op",
-    "put_op",
-    "range_op",
-]
 
 RANGE = "/etcdserverpb.KV/Range"
 """The method that reads keys."""

@@ -4,20 +4,14 @@ The messages live in a descriptor pool of their own. Generated code would be tie
 and would claim names such as `auth.proto` in the global pool, which the application may need.
 """
 
-from __future__ import annotations
-
 from inspect import get_annotations
 from types import GenericAlias
-from typing import Any, TypeVar, cast, dataclass_transform, get_args
+from typing import Any, cast, dataclass_transform, get_args
 
 from google.protobuf.descriptor_pb2 import FieldDescriptorProto, FileDescriptorProto
 from google.protobuf.descriptor_pool import DescriptorPool
 from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
-
-__all__ = ["message", "number"]
-
-M = TypeVar("M", bound=Message)
 
 _POOL = DescriptorPool()
 _SCALARS = {
@@ -34,7 +28,7 @@ def number(value: int) -> Any:
 
 
 @dataclass_transform(kw_only_default=True)
-def message(declared: type[M]) -> type[M]:
+def message[M: Message](declared: type[M]) -> type[M]:
     """Replace a class with the protobuf message that has its fields. A `list` is a repeated field.
 
     As in proto2, a field is sent if it was set, even to zero or to empty bytes.

@@ -1,14 +1,10 @@
 """Classifies etcd's gRPC errors: which error to raise, and whether to retry. No I/O."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import grpc
 
 from coterie.errors import CoterieError, LeaseLost, Outcome, PermissionDenied, TooLarge, Unavailable
-
-__all__ = ["Compacted", "FailedCall", "failed_call"]
 
 _Code = grpc.StatusCode
 _NEVER_SENT = (

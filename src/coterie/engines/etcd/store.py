@@ -1,7 +1,5 @@
 """`Store` on etcd."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from contextlib import suppress
@@ -32,8 +30,6 @@ from .messages import (
     range_op,
 )
 from .watch import EtcdWatch
-
-__all__ = ["EtcdStore"]
 
 _TXN = "/etcdserverpb.KV/Txn"
 _GRANT = "/etcdserverpb.Lease/LeaseGrant"

@@ -1,7 +1,5 @@
 """A Store watch on etcd. It reads a snapshot, and then streams the changes from the next revision on."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable
@@ -18,8 +16,6 @@ from .client import EtcdClient
 from .keys import EtcdKeys
 from .messages import DELETE, Event, RangeRequest, WatchCreateRequest, WatchRequest, WatchResponse
 from .refusals import Compacted, failed_call
-
-__all__ = ["EtcdWatch"]
 
 _WATCH = "/etcdserverpb.Watch/Watch"
 _PAGE = 1000

@@ -4,8 +4,6 @@ A member forwards calls to the leader. If the leader has died, the member says s
 though another leader is elected after one or two.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
@@ -15,8 +13,6 @@ import grpc.aio
 from coterie._core.concurrency.background import Background
 
 from .messages import Response
-
-__all__ = ["PendingCall", "Watchdog"]
 
 _TICK_S = 0.15
 _SLOW_S = 0.3

@@ -5,8 +5,6 @@ that block run on the threads of `pool`. `external` and `group` support topics a
 shared with other programs. See decision 18.
 """
 
-from __future__ import annotations
-
 from coterie.engines.api import EngineDescriptor
 
 __all__ = ["ENGINE"]

@@ -1,7 +1,5 @@
 """Blocking wrappers of librdkafka's producer and consumer. Only one thread at a time uses each."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable, Sequence
 from operator import methodcaller
@@ -15,8 +13,6 @@ from coterie.errors import Outcome, Unavailable
 
 from .config import KafkaConfig, Options
 from .errors import END_OF_PARTITION, new_client, translated
-
-__all__ = ["MAX_BATCH_BYTES", "KafkaAppender", "KafkaReader", "new_consumer", "stored_of"]
 
 MAX_BATCH_BYTES = 8 * 1024 * 1024
 """The maximum size of a batch of appended records, including Kafka's overhead per record."""

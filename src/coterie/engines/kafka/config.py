@@ -1,7 +1,5 @@
 """The settings of the Kafka engine, parsed from its URL."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Annotated, Literal
@@ -13,8 +11,6 @@ from coterie.errors import InvalidConfiguration
 
 from ..urls import CERTIFICATES, ClientConfig, Prefix, login_of, servers_of
 from .settings import check_settings
-
-__all__ = ["KafkaConfig", "Options"]
 
 Options = dict[str, object]
 """Settings of librdkafka."""

@@ -1,15 +1,11 @@
 """Opens and closes the engine for Kafka."""
 
-from __future__ import annotations
-
 from coterie.engines.api import Clock, Entropy
 
 from .config import KafkaConfig
 from .guarantees import guarantees
 from .log import KafkaLog
 from .topics import TopicAdmin
-
-__all__ = ["KafkaEngine", "open_engine"]
 
 
 class KafkaEngine:

@@ -1,9 +1,6 @@
 """Translates the errors of Kafka and librdkafka into Coterie's errors."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
-from typing import TypeVar
 
 from confluent_kafka import KafkaError, KafkaException
 
@@ -22,7 +19,6 @@ from .config import Options
 
 __all__ = ["END_OF_PARTITION", "GONE", "new_client", "translated"]
 
-C = TypeVar("C")
 
 END_OF_PARTITION = KafkaError._PARTITION_EOF
 GONE = {
@@ -77,7 +73,7 @@ def translated(error: KafkaError, server: str, outcome: Outcome = Outcome.UNKNOW
     return Unavailable(text, outcome=Outcome.NOT_APPLIED if code in GONE else outcome)
 
 
-def new_client(kind: Callable[[Options], C], options: Options) -> C:
+def new_client[C](kind: Callable[[Options], C], options: Options) -> C:
     """Create a client of librdkafka. With OAuth, this blocks for up to 10 s until there is a token."""
     server = f"Kafka at {options['bootstrap.servers']}"
     try:

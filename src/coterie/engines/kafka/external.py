@@ -1,7 +1,5 @@
 """A Kafka topic of programs that know nothing of Coterie, such as `kafka://host:9092/site.clicks`."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Mapping, Sequence
@@ -26,8 +24,6 @@ from .group import KafkaGroup
 from .guarantees import guarantees
 from .log import KafkaLog
 from .topics import TopicAdmin
-
-__all__ = ["KafkaTopic", "open_topic"]
 
 _PARTITIONERS = {"murmur2": murmur2, "consistent": consistent, "fnv1a": fnv1a}
 

@@ -4,8 +4,6 @@ Offsets are read and written by consumers. The admin client's requests to a grou
 process when a broker restarts: https://github.com/confluentinc/librdkafka/issues/4605 and 5040.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import threading
@@ -33,8 +31,6 @@ from .config import KafkaConfig, Options
 from .errors import GONE, new_client, translated
 from .pool import ClientPool
 from .topics import TopicAdmin
-
-__all__ = ["KafkaGroup"]
 
 _log = logging.getLogger("coterie.kafka")
 

@@ -1,13 +1,9 @@
 """What the engine guarantees, by the number of replicas and by whether brokers sync."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from coterie import Durability
 from coterie.engines.api import Guarantees, LogGuarantees, SharingScope
-
-__all__ = ["CONFIGURATIONS", "guarantees"]
 
 _NOT_SYNCED = "Brokers acknowledge without fsync: if all lose power, the last records are lost."
 

@@ -1,19 +1,15 @@
 """A thread pool for blocking librdkafka calls, which lends a client to each call."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 from coterie._core.concurrency.threads import run_in_own_thread
 from coterie._core.engines.common.shared import engine_closed
 from coterie._core.ports.usage import Usage
 from coterie.errors import Overloaded
-
-__all__ = ["ClientPool"]
 
 
 class _Client(Protocol):
@@ -25,11 +21,7 @@ class _Client(Protocol):
     def close(self) -> None: ...
 
 
-C = TypeVar("C", bound=_Client)
-R = TypeVar("R")
-
-
-class ClientPool(Generic[C]):
+class ClientPool[C: _Client]:
     """A pool of clients, created on demand. One thread at a time uses a client."""
 
     def __init__(self, make: Callable[[], C], *, max_clients: int, max_waiting: int) -> None:
@@ -48,7 +40,7 @@ class ClientPool(Generic[C]):
         """Return the length and the limit of each request queue."""
         yield Usage("engine", "kafka clients", self._waiting, self._max_waiting)
 
-    async def run(self, work: Callable[[C], R]) -> R:
+    async def run[R](self, work: Callable[[C], R]) -> R:
         """Run `work(client)` on a thread, and return its result. `work` must finish in bounded time.
 
         Raises `Overloaded` if `max_waiting` calls wait.
@@ -65,7 +57,7 @@ class ClientPool(Generic[C]):
         finally:
             self._waiting -= 1
 
-    def _run(self, work: Callable[[C], R]) -> R:
+    def _run[R](self, work: Callable[[C], R]) -> R:
         if self._closed:
             raise engine_closed()
         client = self._take()

@@ -6,8 +6,6 @@ One consumer serves many partitions, but has only one position in each. Readers 
 share a window. Readers that are far apart get windows of different consumers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import threading
@@ -29,8 +27,6 @@ from coterie.errors import CoterieError
 from .clients import stored_of
 from .config import KafkaConfig
 from .errors import END_OF_PARTITION
-
-__all__ = ["PrefetchWindow", "Prefetcher"]
 
 _log = logging.getLogger("coterie.kafka")
 

@@ -3,13 +3,9 @@
 Source: https://github.com/confluentinc/librdkafka/blob/master/CONFIGURATION.md
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Mapping
 
 from coterie.errors import InvalidConfiguration
-
-__all__ = ["check_settings"]
 
 _DURABLE = "a publish must be stored by all in-sync replicas, once and in order"
 _BATCHES = "Coterie forms the batches itself, so that Kafka stores each one atomically"

@@ -1,7 +1,5 @@
 """Administers the Log's topics in Kafka: their names, settings, creation, trimming and deletion."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections import deque
@@ -29,8 +27,6 @@ from coterie.errors import (
 from .clients import MAX_BATCH_BYTES
 from .config import KafkaConfig
 from .errors import GONE, new_client, translated
-
-__all__ = ["TopicAdmin", "TopicMetadata", "kafka_name", "log_name"]
 
 _MAX_NAME = 249
 _REQUEST_TIMEOUT_S = 5.0

@@ -4,8 +4,6 @@ It stores none of an app's own data. Start with `queue`; `messages` maps the key
 AMQP messages. See decision 20.
 """
 
-from __future__ import annotations
-
 from coterie.engines.api import EngineDescriptor
 
 __all__ = ["ENGINE"]

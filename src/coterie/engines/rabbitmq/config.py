@@ -1,7 +1,5 @@
 """The URL of a queue on RabbitMQ."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from urllib.parse import unquote
 
@@ -9,8 +7,6 @@ from coterie._core.engines.common.urls import as_fields, options_of, split_url
 from coterie.errors import InvalidConfiguration
 
 from ..urls import CERTIFICATES, ClientConfig, login_of, servers_of
-
-__all__ = ["RabbitConfig"]
 
 _PORTS = {"amqp": 5672, "amqps": 5671}
 _FORM = "a queue is at amqp://host:5672[/virtual-host]/queue; write a / in a name as %2F"

@@ -1,7 +1,5 @@
 """How the keys and headers of events map to the messages of AMQP 0-9-1. No I/O."""
 
-from __future__ import annotations
-
 import hashlib
 from datetime import datetime
 from typing import TYPE_CHECKING, Any
@@ -14,7 +12,6 @@ from coterie.engines.api import QueueMessage, Record, as_bytes, as_text
 if TYPE_CHECKING:
     from pamqp.common import FieldTable
 
-__all__ = ["incoming", "outgoing", "shortened"]
 
 _PROPERTIES = {
     "content-type": "content_type",

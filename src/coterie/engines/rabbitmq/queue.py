@@ -1,7 +1,5 @@
 """`ExternalQueue` on AMQP 0-9-1: a quorum queue or classic queue that another program has declared."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import AsyncIterator, Collection, Mapping, Sequence
@@ -33,7 +31,6 @@ from .messages import incoming, outgoing, shortened
 if TYPE_CHECKING:
     from yarl import URL
 
-__all__ = ["AmqpQueue", "open_topic"]
 
 _HEARTBEAT_S = 10
 _PROBE_S = 5.0

@@ -7,8 +7,6 @@ Start with `server`, the interface that the ZooKeeper, Consul and Spanner engine
 The store turns each commit into a `TransactionPlan`, which `requests` passes to the server. See decision 80.
 """
 
-from __future__ import annotations
-
 from .engine import RecordEngine
 from .server import END, KEY, ConditionFailed, RecordConfig, RecordServer, StoredRecord, TransactionPlan
 from .store import RecordStore

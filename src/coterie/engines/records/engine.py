@@ -1,15 +1,11 @@
 """The `Engine` that ZooKeeper, Consul and Spanner share. It provides a Store and no Log."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 
 from coterie._core.ports.usage import Usage
 
 from .store import BaseRecordStore
-
-__all__ = ["RecordEngine"]
 
 
 class RecordEngine:

@@ -10,8 +10,6 @@ lease holds the step at which it expires. The counter also lists its own recent 
 many steps the timer of a short lease has not changed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from contextlib import suppress
@@ -23,8 +21,6 @@ from coterie.errors import CorruptData, CoterieError, Outcome, Overloaded, Unava
 
 from .requests import Requests
 from .server import ALIVE, END, LONG, SHORT, ConditionFailed, RecordWrite, StoredRecord, TransactionPlan
-
-__all__ = ["RecordLeases", "alive_key"]
 
 _POLL_S = 2.0
 _STEP_S = 10.0
@@ -134,7 +130,7 @@ class RecordLeases:
                             await self._advance_counter(*timers)
                         else:
                             await self._revoke_expired(timer)
-            except (Unavailable, Overloaded):  # The callers of the Store are told of an outage.
+            except Unavailable, Overloaded:  # The callers of the Store are told of an outage.
                 pause_s = 0.0
                 await asyncio.sleep(_POLL_S)
             await asyncio.sleep(pause_s)

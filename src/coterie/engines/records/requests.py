@@ -1,11 +1,9 @@
 """Sends requests to a server, with limits on concurrency and time, and with retries where they are safe."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from coterie._core.concurrency.background import backoff_s
 from coterie._core.engines.common.batching import Batcher
@@ -15,9 +13,6 @@ from coterie.errors import Outcome, Unavailable
 
 from .server import BaseServer, RecordConfig, StoredRecord, TransactionPlan
 
-__all__ = ["Requests"]
-
-T = TypeVar("T")
 _Job = Callable[[float], Awaitable[Any]]
 
 
@@ -39,7 +34,7 @@ class Requests:
     async def get(self, key: bytes) -> StoredRecord | None:
         return await self._gets.ask(key)
 
-    async def read(self, attempt: Callable[[], Awaitable[T]], *, urgent: bool = False) -> T:
+    async def read[T](self, attempt: Callable[[], Awaitable[T]], *, urgent: bool = False) -> T:
         """Call `attempt`, with retries, and return its result. The call must be safe to repeat."""
         queue = self._urgent if urgent else self._jobs
         found: T = await queue.ask(partial(self._with_retries, attempt))
@@ -67,7 +62,7 @@ class Requests:
     async def _get_all(self, keys: list[bytes], deadline: float) -> list[StoredRecord | None]:
         return await self._with_retries(partial(self.server.get, keys), deadline)
 
-    async def _with_retries(
+    async def _with_retries[T](
         self,
         attempt: Callable[[], Awaitable[T]],
         deadline: float,

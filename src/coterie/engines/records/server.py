@@ -1,7 +1,5 @@
 """The interface that a server implements in order to back a Store, and the kinds of records it holds."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol
@@ -9,26 +7,6 @@ from typing import NamedTuple, Protocol
 from coterie._core.ranges import Timeout
 
 from ..urls import ClientConfig, Prefix
-
-__all__ = [
-    "ALIVE",
-    "END",
-    "FENCE",
-    "FORMAT",
-    "KEY",
-    "KINDS",
-    "LONG",
-    "SHORT",
-    "STAMP",
-    "TOUCH",
-    "BaseServer",
-    "ConditionFailed",
-    "RecordConfig",
-    "RecordServer",
-    "RecordWrite",
-    "StoredRecord",
-    "TransactionPlan",
-]
 
 KEY = b"k"
 """The key prefix of the records that hold the Store's entries."""
@@ -151,6 +129,6 @@ class BaseServer(Protocol):
 class RecordServer(BaseServer, Protocol):
     """A `BaseServer` that also supports watches, by scanning a prefix again after each change."""
 
-    def states(self, prefix: bytes) -> AsyncGenerator[tuple[list[StoredRecord], int], None]:
+    def states(self, prefix: bytes) -> AsyncGenerator[tuple[list[StoredRecord], int]]:
         """Yield a scan of all records with a prefix: now, and whenever they may have changed."""
         ...

@@ -1,7 +1,5 @@
 """Code that the ZooKeeper and Consul engines share: URL parsing, key escaping, and their guarantees."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from typing import ClassVar, Self
@@ -13,8 +11,6 @@ from coterie.errors import CorruptData, InvalidConfiguration
 
 from ..urls import CERTIFICATES, login_of, servers_of
 from .server import RecordConfig
-
-__all__ = ["MembersConfig", "common_prefix", "escaped", "small_store", "unescaped"]
 
 _SPECIAL = re.compile(rb"[^A-Za-z0-9_/-]")
 _NAME = re.compile(r"(?:[A-Za-z0-9_:-]|~[0-9a-f]{2})*")

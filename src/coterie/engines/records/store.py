@@ -5,8 +5,6 @@ records detect new keys instead. A put that may create a key overwrites the stam
 checking them. A commit that has read a range requires that the range's stamp is unchanged.
 """
 
-from __future__ import annotations
-
 import zlib
 from contextlib import suppress
 from functools import partial
@@ -36,8 +34,6 @@ from .server import (
     TransactionPlan,
 )
 from .watch import RescanWatch
-
-__all__ = ["BaseRecordStore", "RecordStore"]
 
 _FORMAT = b"1"
 _STAMPS = 8

@@ -1,7 +1,5 @@
 """A watch that reads its whole prefix again after each change."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Callable
 
@@ -11,9 +9,7 @@ from coterie.errors import Unavailable
 
 from .server import StoredRecord
 
-__all__ = ["RescanWatch", "snapshot_of"]
-
-_States = AsyncGenerator[tuple[list[StoredRecord], int], None]
+_States = AsyncGenerator[tuple[list[StoredRecord], int]]
 _RETRY_S = 0.25
 
 

@@ -5,8 +5,6 @@ beside them. `server` inspects the server's settings, because the guarantees dep
 `client` sends the scripts, and `follower` reads their changes back for watches. See decision 5.
 """
 
-from __future__ import annotations
-
 from coterie.engines.api import EngineDescriptor
 
 __all__ = ["ENGINE"]

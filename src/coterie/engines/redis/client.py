@@ -1,7 +1,5 @@
 """The pipelined connection that runs all operations, and helpers for opening other connections to Redis."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math
@@ -26,8 +24,6 @@ from coterie.errors import CoterieError, Outcome, Overloaded, Unavailable
 from .config import RedisConfig
 from .refusals import connection_error, demoted, refusal
 from .scripts import Script
-
-__all__ = ["RedisClient", "Word", "connect", "disconnect", "execute"]
 
 _log = logging.getLogger("coterie.redis")
 

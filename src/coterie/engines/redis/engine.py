@@ -1,7 +1,5 @@
 """Opens and closes the engine for Redis and Valkey."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from contextlib import suppress
@@ -19,8 +17,6 @@ from .log import RedisLog
 from .scripts import SWEEP
 from .server import ServerFacts, ServerInspector
 from .store import RedisStore
-
-__all__ = ["RedisEngine", "open_engine"]
 
 _MAX_SWEEP_PAUSE_S = 0.5
 """The longest pause between checks for expired leases, since other clients may grant shorter ones."""

@@ -5,8 +5,6 @@ them where it was. Watches begin again with a snapshot only if the server has tr
 another server.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from redis.asyncio.connection import Connection
@@ -23,8 +21,6 @@ from .client import connect, disconnect, execute
 from .config import RedisConfig
 from .scripts import SWEEP
 from .server import ServerFacts, inspect
-
-__all__ = ["RedisFollower"]
 
 _BLOCK_S = 2.0
 """How long an `XREAD` blocks on the server while the streams have no new entries."""
@@ -79,7 +75,7 @@ class RedisFollower:
             delay_s = config.reconnect_min_s
             try:
                 await self._read(connection)
-            except (RedisError, OSError, TimeoutError):
+            except RedisError, OSError, TimeoutError:
                 await asyncio.sleep(delay_s)
             finally:
                 await disconnect(connection)

@@ -1,13 +1,9 @@
 """The guarantees of Redis and Valkey, which depend on the server's persistence settings."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from coterie import Durability
 from coterie.engines.api import Consistency, Guarantees, LogGuarantees, SharingScope, StoreGuarantees
-
-__all__ = ["CONFIGURATIONS", "durability_of", "guarantees"]
 
 _PROMOTION = "One primary: promoting a replica loses acknowledged writes."
 _CLOCK = "Leases follow the server's wall clock."

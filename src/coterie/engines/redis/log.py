@@ -1,7 +1,5 @@
 """`Log` on Redis and Valkey. Each partition is a stream, whose entry ids hold the offsets."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 
@@ -25,8 +23,6 @@ from coterie.errors import NotFound, TooLarge
 from . import scripts
 from .client import RedisClient, Word
 from .follower import RedisFollower
-
-__all__ = ["RedisLog"]
 
 _MAX_APPEND_BYTES = 64 * 1024 * 1024
 _KEPT_APPENDS = 1024

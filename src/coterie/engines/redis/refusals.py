@@ -3,8 +3,6 @@
 Redis makes most of its checks before it runs a script, so a refused script usually had no effect.
 """
 
-from __future__ import annotations
-
 from redis.exceptions import (
     AuthenticationError,
     AuthenticationWrongNumberOfArgsError,
@@ -25,8 +23,6 @@ from coterie.errors import (
     ProtocolError,
     Unavailable,
 )
-
-__all__ = ["connection_error", "demoted", "refusal"]
 
 _TEMPORARY_ERRORS = ("LOADING", "MASTERDOWN", "NOREPLICAS", "MISCONF", "BUSY", "TRYAGAIN")
 _CLUSTER_ERRORS = ("MOVED", "ASK", "CROSSSLOT", "CLUSTERDOWN")

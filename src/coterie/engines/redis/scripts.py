@@ -26,32 +26,10 @@ Layout, all below one prefix:
     log/<uid>/<partition>   stream: the id of a record is "<offset>-1"
 """
 
-from __future__ import annotations
-
 import hashlib
 from dataclasses import dataclass, field
 
 from coterie._core.engines.common.commits import GRACE_S, RECONNECT_S
-
-__all__ = [
-    "APPEND",
-    "BOUNDS",
-    "COMMIT",
-    "CREATE",
-    "DELETE",
-    "GET",
-    "GRANT",
-    "PROBE",
-    "READ",
-    "RENEW",
-    "RESUME",
-    "REVOKE",
-    "SCAN",
-    "SWEEP",
-    "TOPICS",
-    "TRIM",
-    "Script",
-]
 
 _MAX_CHANGE_BYTES = 65_536
 """The largest commit that is kept for watches; after a larger one they read a snapshot."""

@@ -1,7 +1,5 @@
 """Inspects a server before it is used: its version, its role, and what its settings guarantee."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from redis.asyncio.connection import Connection
@@ -14,8 +12,6 @@ from .client import execute
 from .config import RedisConfig
 from .guarantees import durability_of
 from .scripts import PROBE, RESUME
-
-__all__ = ["ServerFacts", "ServerInspector", "inspect"]
 
 _MIN_VERSION = (7, 0)
 _SETTINGS = ("appendonly", "appendfsync", "no-appendfsync-on-rewrite", "maxmemory", "maxmemory-policy")

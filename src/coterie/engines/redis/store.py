@@ -1,7 +1,5 @@
 """`Store` on Redis and Valkey."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 
@@ -16,8 +14,6 @@ from . import scripts
 from .client import RedisClient, Word
 from .config import RedisConfig
 from .follower import RedisFollower
-
-__all__ = ["RedisStore"]
 
 _MAX_LEASE_US = 2**52
 """The limit of a lease's duration. Scripts add the duration to the time, and Lua is exact below 2**53."""

@@ -4,8 +4,6 @@ The Store logic is in `coterie.engines.records`. Start with `server`, which stor
 implements watches by polling a table of changes. See decision 80.
 """
 
-from __future__ import annotations
-
 from coterie.engines.api import EngineDescriptor
 
 __all__ = ["ENGINE"]

@@ -4,8 +4,6 @@ It uses only the message types and the authentication of Google's library, whose
 and send metrics to another address.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
@@ -33,7 +31,6 @@ from .config import SpannerConfig
 if TYPE_CHECKING:
     from google.protobuf.message import Message
 
-__all__ = ["MissingTable", "Row", "SpannerClient"]
 
 Row = list[str | None]
 """The cells of a row. Spanner sends integers, bytes and timestamps as text."""
@@ -98,7 +95,7 @@ class SpannerClient:
             name = self._idle.pop() if self._idle else await self._create_session()
             try:
                 yield name
-            except (ConditionFailed, _Aborted):
+            except ConditionFailed, _Aborted:
                 self._idle.append(name)
                 raise
             self._idle.append(name)

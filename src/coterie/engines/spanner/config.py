@@ -1,7 +1,5 @@
 """The settings of the Spanner engine, parsed from its URL."""
 
-from __future__ import annotations
-
 import os
 import re
 from dataclasses import dataclass
@@ -13,8 +11,6 @@ from coterie.errors import InvalidConfiguration
 
 from ..records import RecordConfig
 from ..urls import servers_of
-
-__all__ = ["SpannerConfig"]
 
 _DATABASE = re.compile(r"projects/[\w.:-]+/instances/[\w-]+/databases/[\w-]+", re.ASCII)
 _PATH = "projects/P/instances/I/databases/D"

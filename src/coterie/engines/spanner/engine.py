@@ -1,7 +1,5 @@
 """Opens the engine for Spanner."""
 
-from __future__ import annotations
-
 from contextlib import aclosing
 from dataclasses import replace
 
@@ -15,8 +13,6 @@ from .guarantees import EXPERIMENTAL, guarantees
 from .schema import create_tables
 from .server import Spanner
 from .store import SpannerStore
-
-__all__ = ["SpannerEngine", "describe", "open_engine"]
 
 _CREATE_S = 300.0
 

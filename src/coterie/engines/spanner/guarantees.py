@@ -1,13 +1,9 @@
 """What the store guarantees on Spanner, and on its emulator."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from coterie import Durability
 from coterie.engines.api import Consistency, Guarantees, SharingScope, StoreGuarantees
-
-__all__ = ["CONFIGURATIONS", "EXPERIMENTAL", "MAX_COMMIT_BYTES", "guarantees"]
 
 EXPERIMENTAL = "Experimental: passes the suite on Google's emulator; never run on Spanner itself."
 MAX_COMMIT_BYTES = 32 * 2**20

@@ -1,7 +1,5 @@
 """The engine's tables in Spanner. All prefixes share them, since a schema change can take minutes."""
 
-from __future__ import annotations
-
 import asyncio
 
 from google.cloud.spanner_admin_database_v1 import types
@@ -10,8 +8,6 @@ from google.longrunning.operations_pb2 import GetOperationRequest, Operation
 from coterie.errors import Outcome, Unavailable
 
 from .client import SpannerClient
-
-__all__ = ["ADMIN", "BY_LEASE", "CHANGES", "RECORDS", "SHARDS", "create_tables"]
 
 ADMIN = "/google.spanner.admin.database.v1.DatabaseAdmin/"
 RECORDS = "CoterieRecords"

@@ -3,8 +3,6 @@
 A transaction reads and locks the rows that it checks. Its commit timestamp, in microseconds, is its revision.
 """
 
-from __future__ import annotations
-
 import asyncio
 from base64 import b64decode, b64encode
 from collections.abc import Iterator, Mapping, Sequence
@@ -25,8 +23,6 @@ from .client import MissingTable, Row, SpannerClient
 from .config import SpannerConfig
 from .guarantees import MAX_COMMIT_BYTES
 from .schema import BY_LEASE, CHANGES, RECORDS, SHARDS
-
-__all__ = ["Spanner"]
 
 _Cell = bytes | str | int | None
 _GRACE_S = 1.0

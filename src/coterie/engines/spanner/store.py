@@ -1,7 +1,5 @@
 """The Store on Spanner. Its watches poll the table of changes, and one poll serves all of them."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from itertools import groupby
@@ -17,8 +15,6 @@ from ..records.store import BaseRecordStore
 from ..records.watch import snapshot_of
 from .config import SpannerConfig
 from .server import Spanner
-
-__all__ = ["SpannerStore"]
 
 _MIN_POLL_S = 0.025
 """The pause between polls right after a change."""

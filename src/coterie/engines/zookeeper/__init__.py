@@ -4,8 +4,6 @@ The Store logic is in `coterie.engines.records`. Start with `server`, which stor
 `client` and `messages` implement the part of ZooKeeper's protocol that the engine needs. See decision 80.
 """
 
-from __future__ import annotations
-
 from coterie.engines.api import EngineDescriptor
 
 __all__ = ["ENGINE"]

@@ -3,8 +3,6 @@
 Nothing depends on a session, so each connection has a new one. Decision 80 says why this is not kazoo.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import Callable
@@ -18,8 +16,6 @@ from coterie.errors import InvalidConfiguration, Outcome, PermissionDenied, TooL
 
 from ..records.small import MembersConfig
 from .messages import ErrorCode, Op, sized
-
-__all__ = ["MAX_REQUEST_BYTES", "ZooKeeperClient", "ZooKeeperConfig", "ZooKeeperConnection", "denied"]
 
 MAX_REQUEST_BYTES = 1_000_000
 """The maximum size of a request. A server drops the connection without an error at about this size."""
@@ -163,7 +159,7 @@ class ZooKeeperConnection:
                 future = self._waiting.pop(xid, None)
                 if future is not None and not future.done():
                     future.set_result((zxid, code, body[16:]))
-        except (OSError, EOFError):
+        except OSError, EOFError:
             pass
         finally:
             self.abort()

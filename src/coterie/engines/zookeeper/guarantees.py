@@ -1,15 +1,11 @@
 """What the store guarantees, by the number of members that vote."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from coterie import Durability
 from coterie.engines.api import Guarantees, StoreGuarantees
 
 from ..records.small import small_store
-
-__all__ = ["CONFIGURATIONS", "guarantees"]
 
 
 def guarantees(voters: int) -> StoreGuarantees:

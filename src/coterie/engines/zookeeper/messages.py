@@ -3,31 +3,10 @@
 Source: `zookeeper.jute` of ZooKeeper 3.9. Numbers are big-endian, and a text follows its length.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from enum import IntEnum
 from struct import Struct, pack, unpack_from
 from typing import NamedTuple
-
-__all__ = [
-    "ANY",
-    "OPEN",
-    "ErrorCode",
-    "FailedStep",
-    "Op",
-    "Step",
-    "ZNode",
-    "check",
-    "children",
-    "create",
-    "delete",
-    "get",
-    "multi",
-    "put",
-    "results",
-    "sized",
-]
 
 ANY = -1
 """The expected version that matches every version of a znode."""

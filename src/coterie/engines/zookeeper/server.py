@@ -4,8 +4,6 @@ A `multi` can compare only how often a znode was written, and that count starts 
 znode has a child with a random name, its mark, which is created and deleted with it. A guard requires both.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Mapping, Sequence
 from functools import partial
@@ -37,8 +35,6 @@ from .messages import (
     results,
     sized,
 )
-
-__all__ = ["ZooKeeper"]
 
 _Result = ZNode | list[str] | FailedStep | None
 _MARK_BYTES = 8
@@ -151,7 +147,7 @@ class ZooKeeper:
             ]
         return owned
 
-    async def states(self, prefix: bytes) -> AsyncGenerator[tuple[list[StoredRecord], int], None]:
+    async def states(self, prefix: bytes) -> AsyncGenerator[tuple[list[StoredRecord], int]]:
         changed = asyncio.Event()
         self._watches[changed] = self._path(prefix)
         try:

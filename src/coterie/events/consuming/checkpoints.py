@@ -6,8 +6,6 @@ is stored under its last offset. The records are deleted once the cursor covers 
 become a dead letter: see `parked`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Collection, Sequence
@@ -37,15 +35,6 @@ from ..topic import Subscription
 from .parked import PARKED, REPLAY, ParkedJournal
 from .progress import MAX_EVENTS, Cursor, GroupProgress, read_cursor
 from .replays import Replays
-
-__all__ = [
-    "PARENT_POLL_S",
-    "EventExecution",
-    "ProgressCheckpoint",
-    "done_step",
-    "keys_pending_in_parent",
-    "store_start_offsets",
-]
 
 _log = logging.getLogger("coterie.topics")
 

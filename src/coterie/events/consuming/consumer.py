@@ -4,8 +4,6 @@ A `Fetcher` fills the per-key queues of `GroupProgress`. This module starts task
 enforces their timeouts, and has a `ProgressCheckpoint` save the progress. Each task follows `delivery`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterator
@@ -30,8 +28,6 @@ from .failures import FailureHandler
 from .fetching import Fetcher
 from .handling import EventHandler
 from .progress import GroupProgress
-
-__all__ = ["Consumer"]
 
 _log = logging.getLogger("coterie.topics")
 
@@ -281,7 +277,7 @@ class _Dispatcher:
             failure = task.interrupted or RuntimeError("the handler raised CancelledError")
             failure.__cause__ = cancelled  # Its traceback shows where the handler was.
             return failure
-        except (GeneratorExit, KeyboardInterrupt):
+        except GeneratorExit, KeyboardInterrupt:
             raise
         except BaseException as error:  # noqa: BLE001 - the program's own code runs here
             return error

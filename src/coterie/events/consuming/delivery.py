@@ -4,8 +4,6 @@
 becomes of the events that the `HandlerTask` still holds.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable, Mapping
@@ -28,8 +26,6 @@ from .handling import EventHandler, SplitBatch
 from .old_digests import matching_old_digests
 from .progress import GroupProgress, KeyQueue, events_of
 from .shared_commits import Rerun, SharedCommits
-
-__all__ = ["Deliverer", "HandlerTask", "Refused"]
 
 _TIME_SLICE_S = 0.005
 """Handlers yield to the event loop after this long, so that other tasks such as lease renewal can run."""

@@ -1,7 +1,5 @@
 """What becomes of events whose delivery has failed: a retry, a smaller batch, or a dead letter."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Iterable, Mapping
@@ -23,8 +21,6 @@ from .delivery import Deliverer, HandlerTask, Refused
 from .handling import SplitBatch, Undecodable
 from .progress import KeyQueue, events_of
 from .shared_commits import Rerun
-
-__all__ = ["FailureHandler"]
 
 _log = logging.getLogger("coterie.topics")
 

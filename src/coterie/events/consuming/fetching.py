@@ -1,7 +1,5 @@
 """`Fetcher`: reads a partition ahead of its handlers, as far as there is room in memory."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from bisect import bisect_left
@@ -17,8 +15,6 @@ from ..publishing.publisher import Publisher
 from ..storage.positions import Mark, replaced_from
 from .handling import EventHandler
 from .progress import MAX_BYTES, GroupProgress
-
-__all__ = ["Fetcher"]
 
 _log = logging.getLogger("coterie.topics")
 

@@ -3,8 +3,6 @@
 Reading events and tracking which ones are done is the job of the `Consumer`.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
@@ -32,8 +30,6 @@ from ..storage.dead_letter_format import Origin, build_dead_letter
 from ..topic import Subscription
 from ..tracing import processing
 from .checkpoints import EventExecution
-
-__all__ = ["Delivery", "EventHandler", "EventRange", "SplitBatch", "Undecodable"]
 
 _log = logging.getLogger("coterie.topics")
 

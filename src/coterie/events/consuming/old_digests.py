@@ -6,15 +6,11 @@ other attempt, this module finds the number with which the recorded digest was c
 Delete it together with `DIGEST_CHOOSER` once 0.4 is no longer the previous release.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager
 
 from coterie._core.codec.versions import DIGEST_CHOOSER
 from coterie._core.effects.records import Record
-
-__all__ = ["matching_old_digests"]
 
 _FIELDS_OF_AN_EVENT = frozenset({"value", "key", "id", "time", "partition", "offset"})
 _USUAL_RETRIES = range(2, 11)
@@ -22,7 +18,7 @@ _USUAL_RETRIES = range(2, 11)
 
 
 @contextmanager
-def matching_old_digests(records: Sequence[Record], attempt: int) -> Generator[None, None, None]:
+def matching_old_digests(records: Sequence[Record], attempt: int) -> Generator[None]:
     """Inside the `with` block, give an operation the digest that 0.4 has recorded for it, if there is one."""
     token = DIGEST_CHOOSER.set(_OldDigests(records, attempt).choose if records else None)
     try:

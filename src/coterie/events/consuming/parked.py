@@ -7,8 +7,6 @@ Besides the recorded effects, the journal has these entries:
     batch.<part>     the events of a batch. Replaying the last event's dead letter replays them all
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from coterie._core.codec.records import record_decoder
@@ -20,8 +18,6 @@ from coterie._core.storage.reading import read_all
 
 from ..events import encode
 from ..partitions.groups import Ownership
-
-__all__ = ["BATCH", "PARKED", "REPLAY", "ParkedJournal"]
 
 PARKED = "parked"
 REPLAY = "replay."

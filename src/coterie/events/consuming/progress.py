@@ -12,12 +12,10 @@ A handler's journal is valid only for the same input, so an `EventBatch` stays t
 An event with a negative offset is not in the Log, and not in the cursor: see `replays`.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Mapping, Set
 from operator import attrgetter
-from typing import Literal, TypeAlias
+from typing import Literal
 
 import msgspec
 from msgspec.structs import replace
@@ -31,9 +29,7 @@ from ..events import ONLY, header, journal_of, number_of
 from ..publishing.appending import size_of
 from ..storage.positions import Mark
 
-__all__ = ["Cursor", "EventBatch", "GroupProgress", "KeyQueue", "ParkedKey", "events_of", "read_cursor"]
-
-Order: TypeAlias = Literal["none", "key", "partition"]
+Order = Literal["none", "key", "partition"]
 """The scope within which a consumer handles events in order: none, each key, or the whole partition."""
 
 MAX_EVENTS = 2000

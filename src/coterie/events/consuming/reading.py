@@ -5,8 +5,6 @@ records. A reader is only a position in each partition. It has no queue: one tha
 from the Log at its own pace, and delays nobody else.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from bisect import bisect_left
@@ -14,7 +12,7 @@ from collections import deque
 from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from functools import partial
-from typing import Generic, NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, Protocol
 
 from coterie._core.concurrency.background import Background
 from coterie._core.effects.outages import OUTAGES
@@ -27,10 +25,6 @@ from ..formats.base import when_ready
 from ..publishing.appending import size_of
 from ..publishing.routing import Routing, Split
 from ..storage.positions import Mark, Start, mark_before, replaced_from, start_of
-
-__all__ = ["Gap", "Position", "Reader", "Tail"]
-
-E = TypeVar("E")
 
 _log = logging.getLogger("coterie.topics")
 _PAGE = 200
@@ -101,7 +95,7 @@ class TailSource(Protocol):
     async def parent_of(self, partition: int) -> Split | None: ...
 
 
-class Tail(Generic[E]):
+class Tail[E]:
     """Follows a topic's partitions and caches their newest records, for all readers in this process."""
 
     def __init__(self, topic: TopicDefinition[E], source: TailSource, random: Callable[[], float]) -> None:
@@ -126,7 +120,7 @@ class Tail(Generic[E]):
     @asynccontextmanager
     async def reader(
         self, start: Start | list[Position], key: str | None = None
-    ) -> AsyncGenerator[Reader[E], None]:
+    ) -> AsyncGenerator[Reader[E]]:
         """Read from `start`, or resume at the `positions` of an earlier reader. `key` selects one key."""
         positions = start if isinstance(start, list) else await self.positions(start)
         ends = positions if start == "latest" else await self.positions("latest")
@@ -186,7 +180,7 @@ class Tail(Generic[E]):
                 reader.positions += starts[len(reader.positions) :]
                 reader.changed.set()
 
-    async def events(self, start: Start) -> AsyncGenerator[Event[E], None]:
+    async def events(self, start: Start) -> AsyncGenerator[Event[E]]:
         """Yield the events from `start` on, and log the gaps."""
         async with self.reader(start) as reader:
             while (found := await reader.next()) is not None:
@@ -246,7 +240,7 @@ class Tail(Generic[E]):
         return max(1, min(_PAGE, _PAGE_BYTES // self._largest))
 
 
-class Reader(Generic[E]):
+class Reader[E]:
     """Returns each event of a topic once, those of one partition in order."""
 
     def __init__(

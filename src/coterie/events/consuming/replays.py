@@ -8,8 +8,6 @@ The copy gets a negative offset, which identifies it in the journal. Its entry i
 before the journal record that says so.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Set
 
 from coterie._core.codec.records import record_decoder
@@ -20,8 +18,6 @@ from coterie._core.storage.commits import in_parts
 from ..events import encode
 from ..partitions.groups import Ownership
 from ..storage.keys import TopicKeys
-
-__all__ = ["Replays", "replay_writes"]
 
 _FIRST_OFFSET = -(10**16)
 _MAX_LOADED = 200

@@ -5,8 +5,6 @@ Nothing waits for a timer. The next event of a key does not wait for the commit 
 one has written. If the commit fails, all of its events are handled again.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from operator import attrgetter
@@ -26,8 +24,6 @@ from coterie.errors import Conflict
 from .checkpoints import EventExecution, ProgressCheckpoint, done_step
 from .handling import EventHandler
 from .progress import GroupProgress, KeyQueue
-
-__all__ = ["Rerun", "SharedCommits"]
 
 _MAX_SKIPPED = 10_000
 _CACHE_S = 5.0

@@ -4,8 +4,6 @@ A node refuses to start if a broker says that a topic or a right is missing. If 
 the node starts anyway, and only the work on its topics waits.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Coroutine, Iterable, Iterator
@@ -29,8 +27,6 @@ from ..topic import BaseTopic, Subscription, Topics
 from .consumer_groups import GroupMember
 from .log import ExternalLog
 from .upgrade import refuse_private_groups
-
-__all__ = ["Brokers"]
 
 _log = logging.getLogger("coterie.topics")
 

@@ -8,8 +8,6 @@ from a reset, and overrides the cursor (`Cursor.moved_to`). The consumer replace
 any handler runs, so it overrides the cursor only once.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from functools import partial
@@ -23,8 +21,6 @@ from coterie.errors import CoterieError, InvalidConfiguration
 from ..partitions.groups import Groups
 from ..topic import Subscription
 from .log import ExternalLog
-
-__all__ = ["Assignment", "GroupMember"]
 
 _log = logging.getLogger("coterie.topics")
 

@@ -1,7 +1,5 @@
 """`ExternalLog`: lets publishers and consumers treat a topic of other programs like one of the app's own."""
 
-from __future__ import annotations
-
 import hmac
 from collections.abc import Sequence
 from contextlib import suppress
@@ -24,8 +22,6 @@ from coterie.errors import (
 from ..definition import TopicDefinition
 from ..events import ID, RESERVED, escaped, header, unescaped
 from ..storage.keys import TopicKeys
-
-__all__ = ["ExternalLog", "GroupOffset", "broker_of"]
 
 _SIGNED = {f"coterie-{name}": name for name in sorted(RESERVED)}
 """Coterie's control headers, by the names under which their signed form is stored on the broker."""

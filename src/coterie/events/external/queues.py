@@ -5,8 +5,6 @@ A queue has no offsets, and it reorders messages that fail. So handlers do not w
 pattern). Order by key, retries, dead letters and exactly-once effects then work as for any other topic.
 """
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import hashlib
@@ -38,8 +36,6 @@ from ..publishing.publisher import IDS_S, Publisher
 from ..storage.keys import SENDING, TopicKeys
 from ..topic import BaseTopic, Subscription
 from .log import broker_of
-
-__all__ = ["Inbox", "sending_topic"]
 
 _log = logging.getLogger("coterie.topics")
 

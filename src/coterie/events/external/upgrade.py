@@ -3,8 +3,6 @@
 A node of release 0.4 turns such a group into Kafka's own, and marks it as adopted.
 """
 
-from __future__ import annotations
-
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.storage.reading import read_all
 from coterie.errors import InvalidConfiguration
@@ -12,8 +10,6 @@ from coterie.errors import InvalidConfiguration
 from ..consuming.progress import read_cursor
 from ..storage.keys import TopicKeys
 from .consumer_groups import GroupMember
-
-__all__ = ["refuse_private_groups"]
 
 
 async def refuse_private_groups(runtime: Runtime, member: GroupMember) -> None:

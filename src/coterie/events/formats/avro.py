@@ -1,13 +1,11 @@
 """The Avro format. Source: https://avro.apache.org/docs/1.12.0/specification/."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from datetime import date, datetime, time
 from decimal import Decimal
 from io import BytesIO
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
 
@@ -23,9 +21,6 @@ from .schemas import SchemaFormat, check_kind, converted, import_extra
 if TYPE_CHECKING:
     from confluent_kafka.schema_registry import SchemaRegistryClient
 
-__all__ = ["Avro"]
-
-E = TypeVar("E")
 
 _AVRO_TYPES = (bytes, bytearray, date, datetime, Decimal, time)
 """The types that fastavro converts by itself, according to the schema's logical types."""
@@ -79,7 +74,7 @@ class Avro(SchemaFormat):
             if not type and not own.is_union:
                 self._declared = own.names[0]
 
-    def encode(self, codec: Codec[E], event: E) -> tuple[bytes, Headers]:
+    def encode[E](self, codec: Codec[E], event: E) -> tuple[bytes, Headers]:
         """Return the id of the schema, followed by `event` in Avro."""
         name = self._types.name_of(event)
         prefix, schema = self._writer(name)
@@ -95,7 +90,7 @@ class Avro(SchemaFormat):
             raise InvalidArgument(f"the event does not match the schema {self.subject!r}: {error}") from error
         return prefix + out.getvalue(), {}
 
-    def decode(self, codec: Codec[E], value: bytes, headers: Headers) -> E:
+    def decode[E](self, codec: Codec[E], value: bytes, headers: Headers) -> E:
         """Decode an event with the Avro schema that it was written with, after checking its type."""
         if self._declared:
             codec = self._types.codec_of(self.type_of(value, headers))

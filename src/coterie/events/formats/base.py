@@ -1,7 +1,5 @@
 """The `Format` base class, and the event formats that need no schema registry."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import string
@@ -9,7 +7,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future
 from contextlib import suppress
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 from urllib.parse import quote, unquote
 
 import msgspec
@@ -20,20 +18,6 @@ from coterie._core.ports.log import Record
 from coterie.errors import InvalidArgument, InvalidConfiguration, Outcome, Unavailable
 
 from .event_types import EventTypes, TypeNames
-
-__all__ = [
-    "CloudEvents",
-    "Format",
-    "Headers",
-    "Json",
-    "MessagePack",
-    "Raw",
-    "SchemaPending",
-    "TypedFormat",
-    "when_ready",
-]
-
-E = TypeVar("E")
 
 Headers = Mapping[str, str]
 
@@ -50,7 +34,7 @@ class SchemaPending(Unavailable):
         self.lookup: Future[Any] = lookup
 
 
-async def when_ready(convert: Callable[..., E], *arguments: object) -> E:
+async def when_ready[E](convert: Callable[..., E], *arguments: object) -> E:
     """Return `convert(*arguments)`, waiting for any schema lookups. Raises the error of a failed lookup."""
     while True:
         try:
@@ -70,11 +54,11 @@ class Format(ABC):
     """Whether the format needs a server, such as a schema registry. Tests then use MessagePack instead."""
 
     @abstractmethod
-    def encode(self, codec: Codec[E], event: E) -> tuple[bytes, Headers]:
+    def encode[E](self, codec: Codec[E], event: E) -> tuple[bytes, Headers]:
         """Return the value and the headers of `event`."""
 
     @abstractmethod
-    def decode(self, codec: Codec[E], value: bytes, headers: Headers) -> E:
+    def decode[E](self, codec: Codec[E], value: bytes, headers: Headers) -> E:
         """Decode an event from its value and headers.
 
         Raises:
@@ -117,11 +101,11 @@ class TypedFormat(Format):
 class MessagePack(Format):
     """The default format of an app's own topics."""
 
-    def encode(self, codec: Codec[E], event: E) -> tuple[bytes, Headers]:
+    def encode[E](self, codec: Codec[E], event: E) -> tuple[bytes, Headers]:
         """Return `event` as MessagePack."""
         return codec.encode(event), {}
 
-    def decode(self, codec: Codec[E], value: bytes, headers: Headers) -> E:
+    def decode[E](self, codec: Codec[E], value: bytes, headers: Headers) -> E:
         """Decode an event from MessagePack."""
         return codec.decode(value)
 
@@ -134,13 +118,13 @@ class Json(Format):
 
     content_type = "application/json"
 
-    def encode(self, codec: Codec[E], event: E) -> tuple[bytes, Headers]:
+    def encode[E](self, codec: Codec[E], event: E) -> tuple[bytes, Headers]:
         """Return `event` as JSON."""
         encoded = codec.encode_json(event)
         codec._screen.json(encoded)  # Reject now any JSON that the topic's readers would reject.
         return encoded, {_CONTENT_TYPE: self.content_type}
 
-    def decode(self, codec: Codec[E], value: bytes, headers: Headers) -> E:
+    def decode[E](self, codec: Codec[E], value: bytes, headers: Headers) -> E:
         """Decode an event from JSON."""
         start = _PREFIX_BYTES.get(value[:1], 0)
         return codec.decode_json(value[start:], strict=False)
@@ -221,13 +205,13 @@ class CloudEvents(Json, TypedFormat):
             attributes["datacontenttype"] = self.content_type
         return {prefix + name: text for name, text in attributes.items()}
 
-    def encode(self, codec: Codec[E], event: E) -> tuple[bytes, Headers]:
+    def encode[E](self, codec: Codec[E], event: E) -> tuple[bytes, Headers]:
         """Return `event` as JSON, and the attributes as headers."""
         name = self._types.name_of(event)
         value, headers = super().encode(self._types.codec_of(name), event)
         return value, {**headers, **self._headers_by_type[name]}
 
-    def decode(self, codec: Codec[E], value: bytes, headers: Headers) -> E:
+    def decode[E](self, codec: Codec[E], value: bytes, headers: Headers) -> E:
         """Decode the data of a CloudEvent in either content mode, after checking its type."""
         name, data = _type_and_data(value, headers)
         event: E = super().decode(self._types.codec_of(name), data, headers)

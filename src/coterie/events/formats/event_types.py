@@ -1,17 +1,13 @@
 """`EventTypes`: maps the names that a format gives to types of events to the classes of a topic's type."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from types import NoneType, UnionType
-from typing import Any, TypeAlias, Union, get_args, get_origin
+from typing import Any, Union, get_args, get_origin
 
 from coterie._core.codec.values import Codec, codec_for, type_name
 from coterie.errors import InvalidArgument, InvalidConfiguration
 
-__all__ = ["EventTypes", "TypeNames"]
-
-TypeNames: TypeAlias = str | Mapping[str, type]
+type TypeNames = str | Mapping[str, type]
 
 
 class EventTypes:

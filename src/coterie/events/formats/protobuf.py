@@ -1,11 +1,9 @@
 """The Protobuf format."""
 
-from __future__ import annotations
-
 import re
 from base64 import b64decode, b64encode
 from collections.abc import Iterable, Iterator, Mapping
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from coterie._core.codec.values import Codec
 from coterie.errors import InvalidArgument, InvalidConfiguration
@@ -19,9 +17,6 @@ if TYPE_CHECKING:
     from google.protobuf.descriptor import FileDescriptor
     from google.protobuf.descriptor_pb2 import DescriptorProto
 
-__all__ = ["Protobuf"]
-
-E = TypeVar("E")
 
 _Indexes = tuple[int, ...]
 """Locates a message type in its `.proto` file: its position at each level of nesting."""
@@ -70,7 +65,7 @@ class Protobuf(SchemaFormat):
             self._messages = {_full_name(message): message}
             super().__init__(registry, _full_name(message), subject)
 
-    def encode(self, codec: Codec[E], event: E) -> tuple[bytes, Headers]:
+    def encode[E](self, codec: Codec[E], event: E) -> tuple[bytes, Headers]:
         """Return the schema id and the message indexes, followed by the serialized message."""
         name = self._types.name_of(event)
         prefix = self._writer(name)
@@ -80,7 +75,7 @@ class Protobuf(SchemaFormat):
         except Exception as error:  # The library's errors have no common base.
             raise InvalidArgument(f"the event does not match the message {name}: {error}") from error
 
-    def decode(self, codec: Codec[E], value: bytes, headers: Headers) -> E:
+    def decode[E](self, codec: Codec[E], value: bytes, headers: Headers) -> E:
         """Decode an event from Protobuf, after checking its type."""
         name, body = self._split(value, headers)
         codec = self._types.codec_of(name)

@@ -3,15 +3,13 @@
 Source: the wire format of Confluent's Schema Registry, which other registries also offer.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import ssl
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
-from typing import TYPE_CHECKING, Any, Literal, TypeVar
+from typing import TYPE_CHECKING, Any, Literal
 from urllib.parse import unquote, urlsplit
 from uuid import UUID
 
@@ -26,9 +24,6 @@ from .base import Headers, SchemaPending
 if TYPE_CHECKING:
     from confluent_kafka.schema_registry import SchemaRegistryClient, SchemaRegistryError
 
-__all__ = ["Reference", "Registry", "Schema", "prefix_of", "split_prefix"]
-
-T = TypeVar("T")
 
 _ID_HEADER = "__value_schema_id"
 _TIMEOUT_S = 5.0
@@ -96,7 +91,7 @@ class Registry:
         self._threads = ThreadPoolExecutor(4, thread_name_prefix="schema-registry")
         self._lookups: dict[Hashable, tuple[Future[Any], float]] = {}
 
-    def cached(self, key: Hashable, load: Callable[[], T]) -> T:
+    def cached[T](self, key: Hashable, load: Callable[[], T]) -> T:
         """Return `load()`, which runs once per key in a thread. Raises `SchemaPending` meanwhile."""
         lookup, began = self._lookups.get(key) or self._start(key, load)
         if not lookup.done():

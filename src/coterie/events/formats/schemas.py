@@ -1,14 +1,12 @@
 """What the formats with a schema registry have in common."""
 
-from __future__ import annotations
-
 import copy
 import importlib
 from abc import abstractmethod
 from contextlib import suppress
 from functools import partial
 from types import ModuleType
-from typing import TYPE_CHECKING, Any, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Self
 
 import msgspec
 
@@ -22,10 +20,6 @@ from .registry import Registry, Schema
 
 if TYPE_CHECKING:
     from confluent_kafka.schema_registry import SchemaRegistryClient
-
-__all__ = ["SchemaFormat", "check_kind", "converted", "import_extra"]
-
-E = TypeVar("E")
 
 
 class SchemaFormat(TypedFormat):
@@ -72,7 +66,7 @@ def check_kind(schema: Schema, expected: str) -> None:
         raise InvalidArgument(f"the schema in the registry is {schema.kind}, not {expected}")
 
 
-def converted(codec: Codec[E], plain: object) -> E:
+def converted[E](codec: Codec[E], plain: object) -> E:
     """Convert decoded fields to the codec's type."""
     try:
         # Not strict, because Protobuf's JSON mapping represents 64-bit integers as strings.

@@ -1,7 +1,5 @@
 """Admin queries and actions for topics: consumer group lag and dead letters."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from base64 import b64encode
@@ -21,18 +19,6 @@ from .. import Topic
 from ..storage.dead_letter_format import CALL
 from ..storage.dead_letters import DeadLetter, DeadLetters
 from .facts import TopicFacts, facts_of, with_rates
-
-__all__ = [
-    "MAX_COUNTED",
-    "DeadLetterPage",
-    "DeadLetterSummary",
-    "TopicName",
-    "TopicSummary",
-    "dead_letters",
-    "replay_dead_letters",
-    "topics",
-]
-
 
 MAX_COUNTED = 10_000
 """Counting dead letters requires reading them, so the count stops at this limit."""
@@ -184,7 +170,7 @@ async def dead_letters(
                 value = shown(runtime, json_of(topic._codec, await topic._decoded(record)))
             else:
                 value = shown(runtime, json.dumps(f"a call of the view {headers[CALL]}"))
-        except (InvalidArgument, Unavailable):
+        except InvalidArgument, Unavailable:
             raw = shown(runtime, b64encode(record.value).decode())
         failure = int(headers["attempts"]), headers["error"], headers["trace"]
         found.append(

@@ -1,7 +1,5 @@
 """The `coterie topics` commands, which show consumer lag and read, publish and replay events."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from operator import attrgetter
@@ -42,8 +40,6 @@ from .admin import (
 )
 from .facts import GroupFacts, PartitionFacts
 from .rewinding import Rewind, plan_rewind, rewind
-
-__all__ = ["GROUPS", "dead_letters_", "list_topics", "publish", "replay", "tail"]
 
 GROUPS = {
     "topics": "Show the lag of groups; follow, publish and replay events; resolve dead letters.",

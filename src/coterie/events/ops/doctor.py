@@ -1,7 +1,5 @@
 """The doctor's checks for topics: brokers, failing publishes, dead letters and lag."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import aclosing
@@ -21,8 +19,6 @@ from ..storage.dead_letters import DeadLetters
 from ..topic import BaseTopic, Subscription, Topics
 from ..views.windows import LateEvent
 from .facts import facts_of
-
-__all__ = ["CHECKS", "examine"]
 
 _ENGINE_S = 4.0
 """The time allowed for the engine's reads about one topic. The doctor's overall timeout is a bit longer."""

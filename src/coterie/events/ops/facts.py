@@ -1,7 +1,5 @@
 """How far behind the groups of a topic are, for `coterie topics` and for metrics."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Iterable
@@ -26,16 +24,6 @@ from ..publishing.publisher import Publisher
 from ..storage.keys import TopicKeys
 from ..storage.positions import count_events
 from ..topic import BaseTopic, Subscription
-
-__all__ = [
-    "GroupFacts",
-    "LagMetrics",
-    "PartitionFacts",
-    "TopicFacts",
-    "facts_of",
-    "progress_of",
-    "with_rates",
-]
 
 _SAMPLE_S = 10.0
 _LABELS = ("group", "topic", "partition")

@@ -4,8 +4,6 @@ One commit for each partition writes the cursor and deletes the owner's entry, w
 next owner sees `Cursor.rewound`, and deletes the records that say that later events are done.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Any
 
@@ -22,8 +20,6 @@ from ..publishing.publisher import Publisher
 from ..storage.keys import TopicKeys
 from ..storage.positions import Start, count_events, start_of
 from ..topic import Subscription
-
-__all__ = ["Rewind", "plan_rewind", "rewind"]
 
 _ATTEMPTS = 50
 _LOOK_BACK = 200

@@ -9,8 +9,6 @@ longer a member. The version of the entry is the generation. Every commit by the
 that has been replaced cannot write.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -34,8 +32,6 @@ from coterie._core.storage.reading import follow
 
 from .keys import GroupKeys
 from .planning import plans
-
-__all__ = ["Groups", "Ownership", "Unit", "Worker"]
 
 _log = logging.getLogger("coterie.sharding")
 _SETTLE_S = 0.02
@@ -323,7 +319,7 @@ class Groups:
         put = Put(key, self.runtime.id.encode(), lease.id)
         try:
             version = await self.runtime.ports.store.commit(Commit((put,), (), (check,)))
-        except (Conflict, LeaseLost):  # The watch will shortly deliver the change that caused this.
+        except Conflict, LeaseLost:  # The watch will shortly deliver the change that caused this.
             return
         ownership = self.owned[key] = Ownership(self, unit, partition, version, lease)
         self._to_take.set()  # The plan may have changed meanwhile.

@@ -5,10 +5,6 @@ group/pin/<unit>/<partition>    a member that overrides the plan for one partiti
 group/owner/<unit>/<partition>  the member that owns the partition; the entry expires with its lease
 """
 
-from __future__ import annotations
-
-__all__ = ["MOSTLY_IDLE", "GroupKeys"]
-
 MOSTLY_IDLE = "-"
 """The name prefix (`-/...`) of internal work such as outbox relays, which is balanced separately."""
 

@@ -1,13 +1,9 @@
 """Decides which member works on which partition. No I/O."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 
 from .keys import MOSTLY_IDLE
-
-__all__ = ["plans"]
 
 
 def plans(

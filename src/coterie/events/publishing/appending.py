@@ -1,14 +1,11 @@
 """`Appender`: batches concurrently published events into one append to the Log."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import math
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from itertools import chain
-from typing import TypeVar
 
 import msgspec
 
@@ -16,10 +13,6 @@ from coterie._core.concurrency.background import cancel_and_wait
 from coterie._core.ports.log import Record
 from coterie.engines.api.queue import Unroutable
 from coterie.errors import CoterieError, Outcome, Overloaded, Unavailable
-
-__all__ = ["MAX_APPEND_BYTES", "Appender", "chunks", "size_of"]
-
-T = TypeVar("T")
 
 MAX_APPEND_BYTES = 800_000
 """The maximum size of one append to the Log. Only a single large record may exceed it."""
@@ -36,7 +29,7 @@ def size_of(record: Record) -> int:
     return size
 
 
-def chunks(
+def chunks[T](
     items: Iterable[T], size: Callable[[T], int], max_bytes: int, most: float = math.inf
 ) -> Iterator[list[T]]:
     """Yield lists of up to `most` items and `max_bytes`. A larger item gets a list of its own."""

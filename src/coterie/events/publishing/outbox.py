@@ -1,7 +1,5 @@
 """The outbox of a topic: events published by a Store commit wait here for their partition's relay."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Callable, Container
@@ -20,8 +18,6 @@ from coterie.errors import InvalidArgument, Overloaded
 
 from ..events import ID, encode, read_outgoing, with_header
 from ..storage.keys import TopicKeys
-
-__all__ = ["TopicOutbox", "event_delay", "staged_at"]
 
 _MAX_EVENTS = 10_000
 _MAX_BYTES = 64 * 1024 * 1024

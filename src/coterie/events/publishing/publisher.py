@@ -1,7 +1,5 @@
 """`Publisher`: a node's handle on one topic. It publishes events, and gives readers access to the Log."""
 
-from __future__ import annotations
-
 import asyncio
 import zlib
 from collections import defaultdict
@@ -43,8 +41,6 @@ from ..storage.positions import Start, count_events, start_of
 from .appending import MAX_APPEND_BYTES, Appender, chunks, size_of
 from .outbox import TopicOutbox, event_delay
 from .routing import APPEND_S, GrowableLog, Layout, Routing, Split
-
-__all__ = ["IDS_S", "PUBLISHES", "Publication", "Publisher"]
 
 PUBLISHES: WorkKind = WorkKind(
     name="topic",

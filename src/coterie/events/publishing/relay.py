@@ -10,8 +10,6 @@ A number is never below the time in microseconds. So numbers keep rising even if
 backup, or replaced, while the Log stays. Otherwise readers would take new events for duplicates.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math
@@ -42,8 +40,6 @@ from .appending import MAX_APPEND_BYTES, chunks
 from .outbox import staged_at
 from .publisher import Publisher
 from .routing import APPEND_S, Layout
-
-__all__ = ["TopicRelay"]
 
 _log = logging.getLogger("coterie.topics")
 

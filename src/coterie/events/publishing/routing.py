@@ -11,8 +11,6 @@ Both facts are in the topic's `Layout`, which each process caches briefly. So a 
 written, and it is *settled* once all cached copies have expired. In between, readers of the layout wait.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import zlib
@@ -33,8 +31,6 @@ from coterie.errors import Conflict
 from ..definition import TopicDefinition
 from ..events import encode
 from ..storage.keys import TopicKeys
-
-__all__ = ["APPEND_S", "GrowableLog", "Layout", "Routing", "Split"]
 
 _CACHE_S = 0.1
 """How long a process may cache a topic's partition layout."""

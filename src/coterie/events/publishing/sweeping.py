@@ -1,7 +1,5 @@
 """`Sweeper`: wakes the outbox relays that have missed a notification, so that idle relays need not poll."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Mapping
 from typing import NoReturn
 
@@ -13,8 +11,6 @@ from coterie._core.storage.reading import follow
 
 from ..storage.keys import RELAY, TopicKeys
 from .outbox import TopicOutbox, staged_at
-
-__all__ = ["Sweeper"]
 
 _SWEEP_S = 5.0
 

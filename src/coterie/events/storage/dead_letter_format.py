@@ -1,7 +1,5 @@
 """The stored form of a dead letter: the event's record, plus headers that describe the failure."""
 
-from __future__ import annotations
-
 import traceback
 from typing import NamedTuple
 
@@ -10,8 +8,6 @@ from coterie._core.ports.store import Store
 from coterie._core.telemetry.logs import redact
 
 from ..events import OFFSET, OMITTED, PARTITION, RESERVED, TIME, encode
-
-__all__ = ["CALL", "FAILURE", "Origin", "build_dead_letter"]
 
 CALL = "coterie-call"
 """The header of a dead letter that holds a view's failed callback, not an event. It names the view."""

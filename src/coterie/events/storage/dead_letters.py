@@ -7,8 +7,6 @@ An event of an external topic is not published again, but stored for its group: 
 A batch that has had an effect is replayed as a whole, through its last letter: see `consuming/parked.py`.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator
 from contextlib import aclosing, suppress
 from typing import Any, NamedTuple
@@ -32,8 +30,6 @@ from ..topic import BaseTopic, Subscription
 from ..views import Views
 from .dead_letter_format import CALL, FAILURE
 from .keys import RELAY, TopicKeys
-
-__all__ = ["DeadLetter", "DeadLetters", "deletable_below", "records_within"]
 
 _PAGE = 200
 
@@ -92,7 +88,7 @@ class DeadLetters:
         groups = (each for each in runtime.app.declared(Subscription).values() if each.topic is topic)
         self._sources = dict.fromkeys([topic.dead_letters, *filter(None, (g.dead_letter for g in groups))])
 
-    async def open(self) -> AsyncGenerator[DeadLetter, None]:
+    async def open(self) -> AsyncGenerator[DeadLetter]:
         """Yield the dead letters that are neither replayed nor dropped, oldest first in each partition."""
         for publisher, partition, prefix, bounds in await self._partitions():
             resolved = {entry.key for entry in await read_all(self._store, prefix)}
@@ -252,9 +248,7 @@ async def deletable_below(runtime: Runtime, topic: BaseTopic[Any], partition: in
     return expired.next
 
 
-async def records_within(
-    publisher: Publisher, partition: int, bounds: Bounds
-) -> AsyncGenerator[Stored, None]:
+async def records_within(publisher: Publisher, partition: int, bounds: Bounds) -> AsyncGenerator[Stored]:
     """Yield a partition's records within `bounds`, skipping any that the outbox relay appended twice."""
     position = Position(bounds.first)
     while position.offset < bounds.next:

@@ -17,13 +17,9 @@ adopted/<group>/<topic>                 marks a private group of 0.3 that has be
 writer/<topic>                          the secret that signs the headers of this app in an external topic
 """
 
-from __future__ import annotations
-
 from coterie._core.storage.names import quoted
 
 from ..partitions.keys import MOSTLY_IDLE, GroupKeys
-
-__all__ = ["INBOX", "RELAY", "SENDING", "TopicKeys"]
 
 RELAY: str = MOSTLY_IDLE
 """The reserved group name under which outbox relays and view coordinators are assigned to nodes."""

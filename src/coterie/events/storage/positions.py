@@ -1,12 +1,10 @@
 """Finds the offset at which to start reading, and detects partitions that were recreated or restored."""
 
-from __future__ import annotations
-
 import re
 import zlib
 from collections.abc import Iterable, Mapping
 from datetime import UTC, datetime
-from typing import Any, Literal, TypeAlias
+from typing import Any, Literal
 
 import msgspec
 
@@ -16,19 +14,7 @@ from coterie.errors import InvalidArgument, InvalidConfiguration
 from ..definition import TopicDefinition
 from ..external.log import ExternalLog
 
-__all__ = [
-    "Mark",
-    "Start",
-    "checked_start",
-    "count_events",
-    "find_time",
-    "mark_before",
-    "parse_start",
-    "replaced_from",
-    "start_of",
-]
-
-Start: TypeAlias = Literal["earliest", "latest"] | datetime | int | Mapping[int, int]
+Start = Literal["earliest", "latest"] | datetime | int | Mapping[int, int]
 """Where reading begins: at the oldest event, after the latest, at a time, at the same offset in every
 partition, or at an offset for each partition. A partition that is not named begins at its oldest event."""
 

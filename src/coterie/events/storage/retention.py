@@ -1,7 +1,5 @@
 """Retention: deletes a partition's expired events, except those that are known to be still needed."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math
@@ -18,8 +16,6 @@ from ..views import is_group_of_view
 from .dead_letters import deletable_below
 from .keys import INBOX, RELAY
 from .positions import count_events, find_time
-
-__all__ = ["LEDGER_GROUP", "LogClock", "trim"]
 
 _log = logging.getLogger("coterie.topics")
 

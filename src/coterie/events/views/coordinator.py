@@ -9,13 +9,11 @@ The highest version that any node runs takes over in three steps:
 3. It copies its results into the map, while it already applies new events.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import Any, NoReturn, TypeAlias
+from typing import Any, NoReturn
 
 from msgspec.structs import replace
 
@@ -45,8 +43,6 @@ from .tables import CONTROL, Control, ViewTimer, due_of, earlier, versioned
 from .view import CALL_KEYS, CELL_KEYS, BaseView, keys_per_commit
 from .windows import Aligned, PartitionActivity, ViewPosition, Window
 
-__all__ = ["check_version", "coordinator_unit"]
-
 _log = logging.getLogger("coterie.topics")
 
 _POLL_S = 0.5
@@ -61,7 +57,7 @@ _SAMPLE_S = 5.0
 _CALLS_S = 5.0
 """How often the coordinator polls for callbacks that were queued, or replayed from dead letters."""
 
-_Timers: TypeAlias = Sequence[tuple[str, ViewTimer]]
+type _Timers = Sequence[tuple[str, ViewTimer]]
 
 
 def coordinator_unit(runtime: Runtime, view: BaseView) -> Unit:

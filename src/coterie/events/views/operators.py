@@ -4,8 +4,6 @@ An operator updates a key's state (its `Cell`) when events arrive or a timer fir
 application callbacks to run.
 """
 
-from __future__ import annotations
-
 import abc
 import math
 from bisect import insort
@@ -13,7 +11,7 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from functools import reduce
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -24,19 +22,7 @@ from ..definition import check_plain_functions
 from ..topic import BaseTopic
 from .windows import Aligned, Buffering, Latest, SessionWindow, Sliding, Window, window_key
 
-__all__ = [
-    "Cell",
-    "Input",
-    "JoinOperator",
-    "Operator",
-    "SlidingJoin",
-    "UserCall",
-    "ViewSource",
-    "fold_over",
-    "join_over",
-]
-
-Then: TypeAlias = Callable[..., Awaitable[None] | None]
+type Then = Callable[..., Awaitable[None] | None]
 
 
 class ViewSource(NamedTuple):

@@ -1,7 +1,5 @@
 """The state of a view: private maps next to the app's own, so that one transaction spans both."""
 
-from __future__ import annotations
-
 import math
 
 import msgspec
@@ -14,20 +12,6 @@ from coterie._core.maps.catalog import MapCatalog
 
 from .operators import Buffered, Cell, UserCall
 from .windows import ViewPosition
-
-__all__ = [
-    "CONTROL",
-    "QUEUE",
-    "Control",
-    "ViewTables",
-    "ViewTimer",
-    "due_of",
-    "earlier",
-    "read_cell",
-    "timer",
-    "timer_of_event",
-    "versioned",
-]
 
 CONTROL = "control"
 """The only key of `ViewTables.control` and of `ViewTables.fired`."""

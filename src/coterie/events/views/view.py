@@ -5,8 +5,6 @@ version writes the map and runs callbacks. The other versions are standbys, whic
 So when a standby takes over, the callbacks have run for exactly the events that it has applied.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import logging
@@ -49,8 +47,6 @@ from .tables import (
     versioned,
 )
 from .windows import Buffering, LateEvent, ViewPosition, timestamp
-
-__all__ = ["BaseView", "ViewStatus", "Views", "is_group_of_view", "keys_per_commit"]
 
 _log = logging.getLogger("coterie.topics")
 

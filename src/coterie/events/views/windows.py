@@ -3,31 +3,17 @@
 The terms are those of Akidau et al., "The Dataflow Model" (VLDB 2015).
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Sequence
 from dataclasses import KW_ONLY, dataclass, fields
 from datetime import UTC, datetime, timedelta
 from functools import lru_cache
-from typing import TYPE_CHECKING, Annotated, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Annotated, NamedTuple
 
 import msgspec
 
 from coterie._core.ranges import Range, check_fields
 from coterie.errors import InvalidArgument, InvalidConfiguration
-
-__all__ = [
-    "Hopping",
-    "LateEvent",
-    "Latest",
-    "PartitionActivity",
-    "SessionWindow",
-    "Sliding",
-    "Tumbling",
-    "Window",
-    "timestamp",
-]
 
 _MAX_S = 10 * 366 * 86400
 _MAX_EVENTS = 10_000
@@ -41,8 +27,8 @@ class LateEvent(Exception):
     """An event arrived after its window had closed. It becomes a dead letter."""
 
 
-_Length: TypeAlias = Annotated[float, Range(1, _MAX_S, unit="seconds")]
-_Most: TypeAlias = Annotated[int, Range(1, _MAX_EVENTS, unit="events")]
+_Length = Annotated[float, Range(1, _MAX_S, unit="seconds")]
+_Most = Annotated[int, Range(1, _MAX_EVENTS, unit="events")]
 
 
 class ViewPosition(msgspec.Struct, frozen=True):

@@ -1,7 +1,5 @@
 """Connects an app to Ethereum, to send transactions, follow contract events and record ledger hashes."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import suppress
 from datetime import timedelta
@@ -22,8 +20,6 @@ from ..keys import key_reader
 from .logs import ChainLog, ContractFollower
 from .rpc import ADDRESS, EthereumRpc
 from .sending import ChainCall, Mined, Rejected, Sender
-
-__all__ = ["Anchor", "Ethereum"]
 
 
 class Anchor(msgspec.Struct, frozen=True):

@@ -3,8 +3,6 @@
 Events and the cursor are written in one transaction, so each event is published exactly once.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Sequence
@@ -21,8 +19,6 @@ from coterie.errors import CorruptData, InvalidArgument, Overloaded, TooLarge, U
 from coterie.events import Topic
 
 from .rpc import ChainBlock, EthereumRpc, Quantity
-
-__all__ = ["ChainLog", "ContractFollower"]
 
 _log = logging.getLogger("coterie.ethereum")
 

@@ -3,12 +3,10 @@
 Providers put an API key into the URL, so errors and logs must never quote the URL.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 import msgspec
 
@@ -16,10 +14,6 @@ from coterie._core.effects.stalls import mark_waiting_on
 from coterie._core.ports.context import current
 from coterie._core.telemetry.logs import conceal, redact
 from coterie.errors import InvalidConfiguration, Unavailable
-
-__all__ = ["ADDRESS", "ChainBlock", "EthereumRpc", "Quantity", "RpcRefused"]
-
-T = TypeVar("T")
 
 ADDRESS = re.compile(r"0x[0-9a-fA-F]{40}")
 Quantity = Annotated[str, msgspec.Meta(pattern="^0x[0-9a-fA-F]{1,64}$")]
@@ -83,7 +77,7 @@ class EthereumRpc:
                 await self._check_url()
             yield
 
-    async def request(self, result: type[T], method: str, *parameters: object) -> T:
+    async def request[T](self, result: type[T], method: str, *parameters: object) -> T:
         """Call a JSON-RPC method, and decode its result. Raises `RpcRefused` or `Unavailable`."""
         await self._check_url()
         return await self._post(result, method, parameters)
@@ -112,7 +106,7 @@ class EthereumRpc:
             raise InvalidConfiguration(f"the URL of {self.name} leads to chain {found}, not {self.chain_id}")
         self._is_checked = True
 
-    async def _post(self, result: type[T], method: str, parameters: tuple[object, ...]) -> T:
+    async def _post[T](self, result: type[T], method: str, parameters: tuple[object, ...]) -> T:
         import aiohttp
 
         http: aiohttp.ClientSession = current().bindings[aiohttp.ClientSession, self]
@@ -130,7 +124,7 @@ class EthereumRpc:
                 return msgspec.json.decode(response.result, type=result)
         except (aiohttp.ClientError, TimeoutError, RuntimeError) as error:  # The last: the node is closing.
             problem = type(error).__name__
-        except (msgspec.DecodeError, ValueError):  # Also `null` for a block: a server may lag behind others.
+        except msgspec.DecodeError, ValueError:  # Also `null` for a block: a server may lag behind others.
             pass
         else:
             raise RpcRefused(

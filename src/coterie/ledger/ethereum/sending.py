@@ -6,8 +6,6 @@ the nonce from the chain would not be enough: two equal payments would get the s
 would report success for one transfer.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import re
@@ -35,7 +33,6 @@ from .rpc import ADDRESS, EthereumRpc, Quantity, RpcRefused
 if TYPE_CHECKING:
     from eth_account.signers.local import LocalAccount
 
-__all__ = ["ChainCall", "Mined", "Rejected", "Sender"]
 
 _log = logging.getLogger("coterie.ethereum")
 

@@ -1,7 +1,5 @@
 """The block that runs failure detection on a node, and fetches its results on a client connection."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
@@ -22,8 +20,6 @@ from .detector import Detector
 from .failover import Failover
 from .messages import NodeHealth
 from .table import Peer
-
-__all__ = ["DetectionBlock"]
 
 _SUSPECTS = NodeRequest[None, list[str]]("suspects")
 

@@ -1,7 +1,5 @@
 """The settings of failure detection, which trade network traffic against detection speed."""
 
-from __future__ import annotations
-
 import math
 from typing import Annotated
 
@@ -10,8 +8,6 @@ import msgspec
 from coterie._core.ranges import Range, Seconds, check_fields
 
 from .phi import PhiConfig
-
-__all__ = ["DetectionConfig"]
 
 
 class DetectionConfig(msgspec.Struct, frozen=True, kw_only=True):

@@ -1,7 +1,5 @@
 """Dedicated connections for the messages of failure detection. Delivery is best-effort."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict, deque
 from collections.abc import Awaitable, Callable
@@ -12,8 +10,6 @@ from coterie._core.errors import CoterieError
 from coterie._core.kernel.channels import Channels
 from coterie._core.ports.entropy import Entropy
 from coterie._core.ports.wire import Channel, Failure, Wire
-
-__all__ = ["Connect", "ConnectionCache"]
 
 Connect = Callable[[Channel, float], Awaitable[str]]
 """Connects a channel within a timeout in seconds, and returns the id of the node that has responded."""
@@ -83,7 +79,7 @@ class ConnectionCache:
     async def _open(self, address: str, connection: _PeerLink) -> None:
         try:
             node_id = await self._connect(connection.channel, self._timeout_s)
-        except (CoterieError, Failure):
+        except CoterieError, Failure:
             connection.waiting.clear()  # The node does not respond, so drop the messages.
         else:
             connection.connected = True

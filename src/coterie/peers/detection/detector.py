@@ -1,7 +1,5 @@
 """Drives a node's gossip protocol, by connecting it to the wire and the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Iterable, Mapping
@@ -17,8 +15,6 @@ from .connections import Connect, ConnectionCache
 from .gossip import Gossip, OutgoingMessage, StateChange
 from .messages import NodeHealth, decode, encode
 from .table import Peer
-
-__all__ = ["Detector"]
 
 _log = logging.getLogger("coterie.detection")
 _MAX_CONNECTIONS = 64

@@ -6,8 +6,6 @@ it fails to clear the `doubted` flag on its record in the Store. An evicted memb
 lease expires.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from functools import partial
@@ -17,8 +15,6 @@ from coterie._core.cluster.node_requests import PING
 from coterie._core.concurrency.background import Background
 from coterie._core.errors import CoterieError, PermissionDenied, Unavailable
 from coterie._core.kernel.runtime import Runtime
-
-__all__ = ["Failover"]
 
 _PING_S = 0.25
 

@@ -20,8 +20,6 @@ size of the cluster.
       ^----a higher incarnation, from the node itself-'---------'      LEFT: sent by the node itself, final
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping
 from typing import NamedTuple
@@ -35,9 +33,6 @@ from .phi import PhiAccrual, deviations_of
 from .rumors import Rumors
 from .suspicion import LocalHealth, Suspicion
 from .table import Chance, Peer, PeerTable
-
-__all__ = ["Gossip", "OutgoingMessage", "StateChange", "Statistics"]
-
 
 _MAX_LATE = 64
 _MAX_RELAYS = 256

@@ -1,10 +1,6 @@
 """Tracks how busy other nodes are, from the latest load report of each. No I/O."""
 
-from __future__ import annotations
-
 from .messages import LoadReport
-
-__all__ = ["LoadTable"]
 
 _MAX_FRESH = 64
 """The maximum number of load reports that wait to be gossiped to other nodes. The oldest are dropped."""

@@ -4,28 +4,11 @@ Every message carries rumors and load reports. All fields are bounded, so a mess
 long. A message that exceeds a bound is rejected as a whole.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Callable
 from typing import Annotated
 
 import msgspec
-
-__all__ = [
-    "MAX_COUNT",
-    "Ack",
-    "Heartbeat",
-    "LoadReport",
-    "Message",
-    "Nack",
-    "NodeHealth",
-    "Ping",
-    "PingRequest",
-    "Rumor",
-    "decode",
-    "encode",
-]
 
 Id = Annotated[str, msgspec.Meta(max_length=64)]
 Address = Annotated[str, msgspec.Meta(max_length=256)]

@@ -5,8 +5,6 @@ recent heartbeats give the probability that the next heartbeat arrives even late
 base-10 logarithm of that probability: at φ = 1, one interval in ten is longer, and at φ = 8, one in 10^8.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from statistics import NormalDist
@@ -15,8 +13,6 @@ from typing import Annotated
 import msgspec
 
 from coterie._core.ranges import Range, check_fields
-
-__all__ = ["PhiAccrual", "PhiConfig", "deviations_of"]
 
 _ASYMPTOTIC_FROM = 20.0
 """Beyond this argument, `erfc` is close to underflow and its asymptotic expansion is accurate enough."""

@@ -5,15 +5,11 @@ message that is sent anyway. Each rumor is sent often enough to reach all nodes 
 rumors that were sent least often go first. A newer rumor about a node replaces the older one.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Iterable, Sequence
 from operator import attrgetter
 
 from .messages import Rumor
-
-__all__ = ["Rumors"]
 
 
 class _Pending:

@@ -4,11 +4,7 @@ Dadgar, Phillips and Currey, "Lifeguard: Local Health Awareness for More Accurat
 2018).
 """
 
-from __future__ import annotations
-
 import math
-
-__all__ = ["LocalHealth", "Suspicion"]
 
 
 class Suspicion:

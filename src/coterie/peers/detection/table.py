@@ -1,7 +1,5 @@
 """The peers that a node knows, the ring of live peers, and the order in which to probe them. No I/O."""
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections.abc import Callable, Container, Iterable
 from zlib import crc32
@@ -9,8 +7,6 @@ from zlib import crc32
 import msgspec
 
 from .messages import NodeHealth, Rumor
-
-__all__ = ["Chance", "Peer", "PeerTable"]
 
 Chance = Callable[[int], int]
 """Returns a random integer in [0, bound), like `Entropy.randbelow`."""

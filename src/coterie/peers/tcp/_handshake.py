@@ -13,8 +13,6 @@ During a key rotation, the listener sends a proof for each of its keys, and the 
 for a key that both have.
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 
@@ -22,8 +20,6 @@ from coterie._core.engines.common.calls import printable
 from coterie._core.errors import Outcome, PermissionDenied, ProtocolError, Unavailable
 
 from .messages import MAGIC, VERSION, Hello, KeyProof, Message, Reject, Welcome
-
-__all__ = ["CallerHandshake", "ListenerHandshake"]
 
 _NONCE_BYTES = 16
 _PROOF_BYTES = 32

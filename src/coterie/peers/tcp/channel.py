@@ -1,7 +1,5 @@
 """The client side of the wire: a channel to one address, and its connection."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections import deque
@@ -36,8 +34,6 @@ from .connection import TcpConnection
 from .deadlines import Deadlines
 from .messages import Extend, Message, Reconnect, Welcome
 from .tls import TlsStream
-
-__all__ = ["TcpChannel"]
 
 
 class _Expired(Exception):
@@ -116,7 +112,7 @@ class CallingConnection(TcpConnection):
         if isinstance(message, CallReply):
             try:  # noqa: SIM105 - this runs for each call, and `suppress` would cost more than all of it
                 self.pending[message.id][0].set_result(message.body)
-            except (KeyError, asyncio.InvalidStateError):
+            except KeyError, asyncio.InvalidStateError:
                 pass  # The caller was cancelled, or the call timed out.
         elif isinstance(message, ErrorReply):
             self._end_call(message.id, failure_of(message))
@@ -272,7 +268,7 @@ class TcpChannel:
 
     async def stream(
         self, target: str, body: bytes, *, timeout_s: float | None, metadata: Metadata | None = None
-    ) -> AsyncGenerator[bytes, None]:
+    ) -> AsyncGenerator[bytes]:
         size = len(body)
         credit = self._config.credit_items
         if size > self._max_body_bytes or (timeout_s is not None and timeout_s <= 0):

@@ -1,7 +1,5 @@
 """The wire's configuration and its addresses."""
 
-from __future__ import annotations
-
 import ipaddress
 from dataclasses import dataclass, field
 from typing import Annotated
@@ -11,8 +9,6 @@ import msgspec
 from coterie._core.errors import InvalidConfiguration
 from coterie._core.ports.tls import Credentials
 from coterie._core.ranges import Count, Range, Timeout, check_fields
-
-__all__ = ["Address", "WireConfig"]
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)

@@ -1,7 +1,5 @@
 """The code that both ends of a connection share: framing, keepalives, flow control and closing."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import sys
@@ -19,8 +17,6 @@ from coterie._core.errors import CoterieError, PermissionDenied, ProtocolError, 
 from .config import WireConfig
 from .messages import MAX_MESSAGES, Message, Ping, Pong, Reject, decode, encode
 from .tls import TlsStream
-
-__all__ = ["TcpConnection"]
 
 _log = logging.getLogger("coterie.wire")
 _HELLO_BYTES = 4096

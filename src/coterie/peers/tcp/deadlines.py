@@ -6,13 +6,9 @@ overdue ones and finds the next deadline. Sweeps run at most once per tick. If a
 timeout, a sweep runs once per timeout period.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from math import ceil, inf
-
-__all__ = ["TICK_S", "Deadlines"]
 
 TICK_S = 0.01
 _NEVER_S = 1e15

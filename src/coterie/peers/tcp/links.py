@@ -3,8 +3,6 @@
 Each message on the link is one frame, without the length prefix. There is no handshake.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import AsyncGenerator
@@ -19,8 +17,6 @@ from .channel import CallingConnection, TcpChannel
 from .config import WireConfig
 from .connection import TcpConnection
 from .listener import AcceptedConnection, TcpListener
-
-__all__ = ["TcpLinks"]
 
 _CONFIG = WireConfig(
     # A link may be slow, and its peer may be untrusted.
@@ -40,7 +36,7 @@ class TcpLinks:
         self._entropy = entropy
 
     @asynccontextmanager
-    async def call(self, link: Link) -> AsyncGenerator[TcpChannel, None]:
+    async def call(self, link: Link) -> AsyncGenerator[TcpChannel]:
         """Yield a channel that makes calls over `link`, and close the channel on exit."""
         channel = _LinkChannel(link, self._entropy)
         try:
@@ -49,7 +45,7 @@ class TcpLinks:
             await channel.close()
 
     @asynccontextmanager
-    async def answer(self, link: Link, handlers: Handlers) -> AsyncGenerator[asyncio.Future[None], None]:
+    async def answer(self, link: Link, handlers: Handlers) -> AsyncGenerator[asyncio.Future[None]]:
         """Serve calls from `link` with `handlers`. Yields a future that completes on disconnection."""
         listener = TcpListener(_CONFIG, handlers)
         connection = AcceptedConnection(listener, b"")

@@ -1,10 +1,7 @@
 """The server side of the wire: a listener and the connections that it has accepted."""
 
-from __future__ import annotations
-
 import asyncio
 import re
-import sys
 from collections import defaultdict
 from collections.abc import AsyncGenerator, Coroutine, Iterable
 from contextlib import aclosing
@@ -51,8 +48,6 @@ from .deadlines import Deadlines
 from .messages import Extend, Message, Reconnect
 from .tls import HANDSHAKE_RECORD, TlsStream
 
-__all__ = ["TcpListener"]
-
 _REASONS_A_MINUTE = 20
 """The most distinct reasons for failed handshakes that are logged as warnings per minute."""
 _UNWIND_S = 1.0
@@ -62,12 +57,10 @@ _UNWIND_S = 1.0
 def _start(work: Coroutine[Any, Any, object], loop: asyncio.AbstractEventLoop) -> object:
     """Start a handler. Return its task, or its result if it has already finished.
 
-    Most handlers never suspend, and an eager task saves them two turns of the loop. See decision 3.
+    Most handlers never suspend, and an eager task saves them two turns of the loop.
     """
-    if sys.version_info >= (3, 12):
-        task = asyncio.Task(work, loop=loop, eager_start=True)
-        return task.result() if task.done() else task
-    return loop.create_task(work)
+    task = asyncio.Task(work, loop=loop, eager_start=True)
+    return task.result() if task.done() else task
 
 
 class ServedCall:
@@ -348,7 +341,7 @@ class AcceptedConnection(TcpConnection):
         elif isinstance(message, CallReply | StreamItem):
             self.fail(message.id, error)
 
-    async def _send_stream(self, id_: int, stream: AsyncGenerator[bytes, None], served: ServedCall) -> None:
+    async def _send_stream(self, id_: int, stream: AsyncGenerator[bytes], served: ServedCall) -> None:
         """Send the items of `stream` as the caller has credit for them."""
         async with aclosing(stream) as items:
             async for body in items:

@@ -1,9 +1,7 @@
 """The messages that open, maintain and close a connection, and the codec for frames of all messages."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
-from typing import Annotated, Any, TypeAlias
+from typing import Annotated, Any
 
 import msgspec
 
@@ -21,23 +19,6 @@ from coterie._core.engines.common.calls import (
     StreamItem,
     as_received,
 )
-
-__all__ = [
-    "MAGIC",
-    "MAX_MESSAGES",
-    "VERSION",
-    "Extend",
-    "Hello",
-    "KeyProof",
-    "Message",
-    "Ping",
-    "Pong",
-    "Reconnect",
-    "Reject",
-    "Welcome",
-    "decode",
-    "encode",
-]
 
 MAGIC = "coterie"
 VERSION = 1
@@ -95,7 +76,7 @@ class Extend(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=18):
     connection: bytes
 
 
-Message: TypeAlias = (
+Message = (
     Hello
     | Welcome
     | KeyProof

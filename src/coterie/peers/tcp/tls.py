@@ -4,8 +4,6 @@ asyncio's TLS is not used because it keeps about 290 KiB per idle connection, ca
 hides a connection from the listener's limits until its handshake is complete.
 """
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Callable
 from contextlib import suppress
@@ -13,8 +11,6 @@ from math import inf
 
 from coterie._core.errors import PermissionDenied
 from coterie._core.ports.tls import Certificate, Contexts, Credentials
-
-__all__ = ["HANDSHAKE_RECORD", "TlsStream"]
 
 HANDSHAKE_RECORD = 0x16
 """The first byte of a TLS connection. The first byte of a plain connection is 0."""

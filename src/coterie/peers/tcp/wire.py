@@ -1,7 +1,5 @@
 """The `Wire` port over TCP, Unix sockets and TLS."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 from pathlib import Path
@@ -14,8 +12,6 @@ from coterie._core.ports.wire import Handlers, WireGuarantees
 from .channel import TcpChannel
 from .config import Address, WireConfig
 from .listener import AcceptedConnection, TcpListener
-
-__all__ = ["TcpWire"]
 
 
 class TcpWire:

@@ -1,7 +1,5 @@
 """The block that links a node's mutual TLS credentials to the member list."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import cast
 
@@ -9,8 +7,6 @@ from coterie._core.cluster.membership import MembershipBlock
 from coterie._core.kernel.runtime import Block, Runtime
 
 from .credentials import NodeCredentials
-
-__all__ = ["TlsBlock"]
 
 
 class TlsBlock(Block):

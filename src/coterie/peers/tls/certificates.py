@@ -1,7 +1,5 @@
 """Reads and signs X.509 certificates. No other module of this package imports `cryptography`."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 from datetime import UTC, datetime
@@ -21,8 +19,6 @@ except ModuleNotFoundError as _missing:
     raise InvalidConfiguration(
         "TLS between nodes needs the package cryptography", hint="pip install 'coterie[security]'"
     ) from _missing
-
-__all__ = ["Key", "Root", "parse_der", "parse_pem", "roots_of"]
 
 
 _PEM = serialization.Encoding.PEM

@@ -1,7 +1,5 @@
 """A node's TLS certificate, from files or derived from the cluster key, and the peers that it accepts."""
 
-from __future__ import annotations
-
 import glob
 import os
 import re
@@ -18,8 +16,6 @@ from urllib.parse import quote
 from coterie._core.errors import InvalidConfiguration, PermissionDenied
 from coterie._core.ports import Clock, Entropy
 from coterie._core.ports.tls import Certificate, Contexts
-
-__all__ = ["FileCredentials", "KeyCredentials", "NodeCredentials", "utc"]
 
 _KUBERNETES_FILES = "tls.crt", "tls.key", "ca.crt"
 _SPIFFE_FILES = "svid.pem", "svid_key.pem", "svid_bundle.pem"
@@ -216,7 +212,7 @@ def _with_x25519() -> ssl.SSLContext | None:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     try:
         context.set_ecdh_curve("X25519")
-    except (ValueError, ssl.SSLError):
+    except ValueError, ssl.SSLError:
         return None
     return context
 

@@ -1,7 +1,5 @@
 """Watches a node's certificate files for changes. Needs the extra `security`."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
@@ -15,8 +13,6 @@ from coterie._core.telemetry import Family, gauge
 from .block import TlsBlock
 from .certificates import roots_of
 from .credentials import FileCredentials, utc
-
-__all__ = ["CertificateBlock"]
 
 _log = logging.getLogger("coterie.tls")
 _POLL_S = 1.0

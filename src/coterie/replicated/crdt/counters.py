@@ -13,8 +13,6 @@ Almeida, "An oblivious observed-reset embeddable replicated counter", 2022).
 | `c=`      | a folded total: number of the claim, amount|
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable, Iterator
 from typing import Any
 
@@ -26,8 +24,6 @@ from .dots import Dot, VersionVector
 from .entries import CrdtDraft, CrdtEntries, Entry
 from .kinds import Kind, Mergeable
 from .paths import CLAIM, FOLDED, RESET, read_claim, read_total
-
-__all__ = ["PNCounter", "fold", "is_total", "missed_resets", "run_of", "spent_resets", "tombstone", "totals"]
 
 _RANGE = range(-(2**63), 2**63)
 _LARGE = 2**48

@@ -1,11 +1,7 @@
 """The expiry time of a key, stored as a hidden CRDT entry. Of concurrent deadlines, the latest wins."""
 
-from __future__ import annotations
-
 from .entries import CrdtDraft, CrdtEntries
 from .paths import DEADLINE, STAMP_BYTES
-
-__all__ = ["drop_deadline", "has_expired", "set_deadline"]
 
 
 def set_deadline(draft: CrdtDraft, time_s: float) -> None:

@@ -1,24 +1,20 @@
 """Dots, which identify updates, and version vectors, which summarize the dots that a replica has seen."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from itertools import compress, repeat
 from operator import gt
-from typing import Annotated, TypeAlias
+from typing import Annotated
 
 import msgspec
 
 from coterie._core.codec.records import record_decoder
 from coterie._core.codec.values import ENCODER
 
-__all__ = ["Dot", "Natural", "Positive", "VersionVector"]
-
-Dot: TypeAlias = tuple[int, int]
+Dot = tuple[int, int]
 """A writer, and the number of one of its updates. Both are between 1 and 2**63 - 1."""
 
-Positive: TypeAlias = Annotated[int, msgspec.Meta(ge=1, le=2**63 - 1)]
-Natural: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
+Positive = Annotated[int, msgspec.Meta(ge=1, le=2**63 - 1)]
+Natural = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
 
 _read = record_decoder(dict[Positive, Natural], "a version vector")
 
@@ -38,7 +34,7 @@ class VersionVector(dict[int, int]):
 
     def _behind(self, other: Mapping[int, int]) -> Iterator[bool]:
         # No loop in Python: after many restarts there are thousands of writers.
-        return map(gt, other.values(), map(self.get, other, repeat(0)))
+        return map(gt, other.values(), map(self.get, other, repeat(0)), strict=False)
 
     def next(self, writer: int) -> Dot:
         """Return the first dot of `writer` that was not seen."""

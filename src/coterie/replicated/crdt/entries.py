@@ -6,11 +6,9 @@ deletions need no tombstones (Gonçalves et al., "DottedDB", 2017; Almeida et al
 types", 2018).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import groupby, pairwise
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 import msgspec
 
@@ -35,7 +33,7 @@ __all__ = [
     "unpack",
 ]
 
-Change: TypeAlias = tuple[bytes, tuple[Dot, ...], bytes | None]
+type Change = tuple[bytes, tuple[Dot, ...], bytes | None]
 """A path, the dots of the entries that are removed there, and the content of the new entry, if any."""
 
 CLEAR = b"*"

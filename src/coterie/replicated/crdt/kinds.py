@@ -1,7 +1,5 @@
 """The base class of mergeable types, `Record`, and `Kind`, which binds a declared type to entries."""
 
-from __future__ import annotations
-
 import functools
 import inspect
 from collections.abc import Callable, Mapping
@@ -10,7 +8,6 @@ from typing import (
     TYPE_CHECKING,
     Any,
     ClassVar,
-    Generic,
     Self,
     TypedDict,
     TypeVar,
@@ -28,10 +25,6 @@ from coterie.errors import CorruptData, InvalidArgument, InvalidConfiguration
 from . import paths
 from .dots import Dot
 from .entries import EMPTY, CrdtDraft, CrdtEntries, Delta, Entry
-
-__all__ = ["Kind", "Mergeable", "Record", "kind_of"]
-
-M = TypeVar("M", bound="Mergeable")
 
 _MAX_DEPTH = 16
 _typed_dict: Any = TypedDict
@@ -217,7 +210,7 @@ class Record(Mergeable):
         return f"{type(self).__name__}({fields})"
 
 
-class Kind(Generic[M]):
+class Kind[M: Mergeable]:
     """A declared type, such as `AddWinsSet[str]`. It turns entries into values, and edits into deltas."""
 
     __slots__ = ("cls", "codec", "fields", "name", "path")
@@ -374,7 +367,7 @@ def _refuse_lost_changes(kind: Kind[Any], draft: CrdtDraft, result: object) -> N
         )
 
 
-def kind_of(tp: type[M], prefix: bytes = b"") -> Kind[M]:
+def kind_of[M: Mergeable](tp: type[M], prefix: bytes = b"") -> Kind[M]:
     """Return the kind of `tp`; raise `InvalidConfiguration` if it is not a complete mergeable type."""
     tp = unaliased(tp)
     cls: Any = get_origin(tp) or tp

@@ -5,8 +5,6 @@ adds, such as the element of a set. So a node can store, merge and show values w
 and no type ever reads the entries of another.
 """
 
-from __future__ import annotations
-
 import re
 import struct
 from collections.abc import Callable
@@ -18,8 +16,6 @@ from coterie._core.codec.values import UNREADABLE
 from coterie.errors import CorruptData
 
 from .dots import Dot, Positive
-
-__all__ = ["DOT", "STAMP_BYTES", "TOMBSTONE", "after", "check", "field", "head", "names"]
 
 ADD_WINS = b"a"
 REMOVE_WINS = b"w"

@@ -1,9 +1,7 @@
 """Types that hold one value: `Register`, `MultiValue` and `Flag`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from coterie.errors import InvalidArgument
 
@@ -11,12 +9,8 @@ from . import paths
 from .kinds import Kind, Mergeable
 from .paths import STAMP_BYTES
 
-__all__ = ["Flag", "MultiValue", "Register"]
 
-T = TypeVar("T")
-
-
-class Register(Mergeable, Generic[T]):
+class Register[T](Mergeable):
     """A single value, where the last writer wins.
 
     A write always replaces the writes that its node has seen, regardless of clocks. Timestamps only choose
@@ -60,7 +54,7 @@ class Register(Mergeable, Generic[T]):
         return self.value
 
 
-class MultiValue(Mergeable, Generic[T]):
+class MultiValue[T](Mergeable):
     """A register that keeps all concurrent writes, until a later write resolves the conflict."""
 
     __slots__ = ()

@@ -5,10 +5,8 @@ value. An element therefore keeps its identity when its type gains a field. The 
 encoding, if that differs from the canonical one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Set
-from typing import Any, ClassVar, Generic, Self, TypeVar
+from typing import Any, ClassVar, Self
 
 import msgspec
 
@@ -20,14 +18,10 @@ from . import paths, tree
 from .kinds import Mergeable
 from .paths import TOMBSTONE
 
-__all__ = ["AddWinsSet", "RemoveWinsSet"]
-
-E = TypeVar("E")
-
 _SCALARS = frozenset({str, int, bytes})
 
 
-class _Set(Mergeable, Set[E], Generic[E]):  # noqa: PLW1641 - not hashable
+class _Set[E](Mergeable, Set[E]):  # noqa: PLW1641 - not hashable
     __slots__ = ()
     _removal: ClassVar[bytes | None]
 
@@ -179,7 +173,7 @@ def _longest_scalar(plain: object) -> bytes:
     return ENCODER.encode(plain) if type(plain) in _SCALARS else b""
 
 
-class AddWinsSet(_Set[E]):
+class AddWinsSet[E](_Set[E]):
     """A set in which an addition wins over a concurrent removal: an observed-remove set.
 
     It supports the read operations of a `frozenset`, and iterates in the same order on every node. `add`,
@@ -191,7 +185,7 @@ class AddWinsSet(_Set[E]):
     _removal = None
 
 
-class RemoveWinsSet(_Set[E]):
+class RemoveWinsSet[E](_Set[E]):
     """A set in which a removal wins over a concurrent addition. Otherwise it is like `AddWinsSet`.
 
     A node that has seen the removal can add the element again. A removal leaves a tombstone until every

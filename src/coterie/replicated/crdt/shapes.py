@@ -1,7 +1,5 @@
 """Structural descriptions of a map's value type, which nodes compare to detect incompatible types."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec
@@ -10,8 +8,6 @@ from msgspec import inspect
 from coterie._core.codec.descriptions import LISTS, fields_of
 
 from .kinds import Kind
-
-__all__ = ["Shape", "mismatch", "shape_of", "with_fields_of"]
 
 _MAX_DEPTH = 6
 _RECORD = ("Record",)

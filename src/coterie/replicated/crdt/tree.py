@@ -4,21 +4,17 @@ Nodes split when they overflow and disappear when they are empty, but are never 
 (Sen and Tarjan, "Deletion without rebalancing in multiway search trees", 2014).
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable
 from itertools import chain
-from typing import Any, TypeAlias
+from typing import Any
 
 import msgspec
 
-__all__ = ["Entry", "Tree", "between", "build", "difference", "first", "flatten", "insert", "remove"]
-
-Entry: TypeAlias = tuple[bytes, int, int, bytes]
+type Entry = tuple[bytes, int, int, bytes]
 """One CRDT entry: its path, writer id, update number and content. The first three identify the entry."""
 
-_Bound: TypeAlias = tuple[Any, ...]
+type _Bound = tuple[Any, ...]
 """A search key: the leading fields of an entry. It sorts before every entry that starts with them."""
 
 WIDTH = 64
@@ -36,7 +32,7 @@ class InnerNode(msgspec.Struct, gc=False):
         return self.size
 
 
-Tree: TypeAlias = tuple[Entry, ...] | InnerNode
+Tree = tuple[Entry, ...] | InnerNode
 
 
 def build(entries: tuple[Entry, ...]) -> Tree:

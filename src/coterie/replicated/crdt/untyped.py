@@ -1,7 +1,5 @@
 """Operations on a key's entries that need no declared type: deletion, display and garbage collection."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterator
 from typing import Any
 
@@ -17,17 +15,6 @@ from .kinds import Kind, Mergeable
 from .paths import STAMP_BYTES, TOMBSTONE
 from .registers import Flag, MultiValue, Register
 from .sets import AddWinsSet, RemoveWinsSet
-
-__all__ = [
-    "collect",
-    "conflicts",
-    "delete",
-    "erase",
-    "is_absent",
-    "leaves_garbage",
-    "may_have_garbage",
-    "render",
-]
 
 _TYPES: dict[bytes, type[Mergeable]] = {
     paths.ADD_WINS: AddWinsSet,
@@ -96,7 +83,7 @@ def render(entries: CrdtEntries) -> object:
         try:
             plain = kind.view(entries).__portable__()
             fields[name] = msgspec.to_builtins(plain, str_keys=True, enc_hook=repr)
-        except (CorruptData, TypeError):
+        except CorruptData, TypeError:
             fields[name] = f"<a {kind.name} that JSON cannot show>"
     return fields if any(fields) else fields.get("")
 

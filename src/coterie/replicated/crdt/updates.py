@@ -4,8 +4,6 @@ A delta holds a counter's new total, not the increment. So an update also carrie
 replica apply the update after the previous total was reset, or redo the update under another dot.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 
 from coterie._core.codec.values import ENCODER
@@ -15,8 +13,6 @@ from .counters import PNCounter, is_total, run_of, tombstone
 from .dots import Dot, VersionVector
 from .entries import CLEAR, CrdtDraft, CrdtEntries, Delta
 from .kinds import Kind
-
-__all__ = ["amounts", "apply_update", "redo", "totals_in"]
 
 
 def totals_in(delta: Delta) -> Iterator[tuple[bytes, Dot | None, int, int]]:

@@ -1,15 +1,11 @@
 """The admin query that lists edge nodes, with their connection state and traffic."""
 
-from __future__ import annotations
-
 from coterie._core.kernel.runtime import Runtime
 from coterie._ops.admin.registry import query
 from coterie.errors import Unsupported
 
 from .centre.registry import EdgeRecord, known_edges
 from .settings import EdgeSettings
-
-__all__ = ["edges"]
 
 
 @query("maps edges")

@@ -1,12 +1,5 @@
 """The terminal output of `coterie maps edges`."""
 
-from __future__ import annotations
-
-from .centre.registry import EdgeRecord
-
-__all__ = ["list_edges", "print_edges"]
-
-
 import time
 
 from coterie._ops.admin.text import span
@@ -14,6 +7,7 @@ from coterie._ops.cli.generator import Generated, view
 from coterie._ops.cli.output import echo, print_rows
 
 from .admin import edges
+from .centre.registry import EdgeRecord
 
 
 def print_edges(found: list[EdgeRecord], _: object = None) -> None:

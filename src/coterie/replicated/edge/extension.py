@@ -1,38 +1,31 @@
 """The extension that makes a node an edge, or lets a centre node serve edges."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Iterable, Mapping
 from functools import partial
 from typing import ClassVar, cast
 from urllib.parse import quote
 
-from coterie import NodeConfig
+from coterie import App, Authorizer, NodeConfig
 from coterie._core.cluster.membership.block import MembershipBlock
 from coterie._core.kernel.declarations import Declarations
 from coterie._core.kernel.runtime import Block, Ports
 from coterie._core.node.extensions import Extension
-from coterie._ops.doctor.diagnosis import Facts
-from coterie.errors import InvalidConfiguration
-from coterie.peers import PeersBlock
-
-from .centre.block import CentreBlock
-from .centre.registry import known_edges
-from .centre.route import serve_edge
-from .settings import EdgeSettings, centre_setting, check_centre, edge_directory
-
-__all__ = ["EdgesBlock"]
-
-from coterie import App, Authorizer
 from coterie._ops.admin.text import span
 from coterie._ops.doctor.checks import DoctorCheck, DoctorChecks, Finding
+from coterie._ops.doctor.diagnosis import Facts
 from coterie._ops.http.app import Gateway, Route
 from coterie.access import Permissions, Role, permissions_of
+from coterie.errors import InvalidConfiguration
+from coterie.peers import PeersBlock
 from coterie.services import ServiceBlock
 
 from ..large.block import LargeMapSettings
+from .centre.block import CentreBlock
+from .centre.registry import known_edges
+from .centre.route import serve_edge
 from .device.block import EdgeBlock
+from .settings import EdgeSettings, centre_setting, check_centre, edge_directory
 
 _ROLE = Role("coterie-edge", "coterie:edge")
 """The role needed to connect as an edge node. Edges access maps directly, not through a service method."""

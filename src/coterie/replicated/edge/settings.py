@@ -1,7 +1,5 @@
 """The settings of edge nodes, and of the centre that serves them. No I/O."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -14,8 +12,6 @@ from coterie._core.kernel.settings.config import Settings, setting
 from coterie._core.ports.engine import mask_url
 from coterie._core.ranges import DAY_S, Range
 from coterie.errors import InvalidConfiguration
-
-__all__ = ["EdgeSettings", "centre_setting", "check_centre", "edge_directory", "parse_sync"]
 
 _URL = re.compile(r"(wss?)://([\w.-]+|\[[0-9a-fA-F:]+\])(?::([0-9]{1,5}))?(/[\w./~%-]*)?", re.ASCII)
 _MAX_PREFIXES = 64

@@ -1,7 +1,5 @@
 """The block that runs large maps. Nodes and client processes both access the engine directly."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from dataclasses import dataclass
@@ -34,8 +32,6 @@ from ..merged.state.changes import Mutator
 from .limits import check_size
 from .on_rows import OnRows
 from .on_store import OnStore
-
-__all__ = ["LargeMapBlock", "LargeMapSettings"]
 
 _log = logging.getLogger("coterie.replication")
 

@@ -1,13 +1,8 @@
 """The limits of large maps. All backends share them, so a program that works on one works on all."""
 
-from __future__ import annotations
-
 from coterie.errors import TooLarge
 
 from ..crdt import CrdtEntries, Delta
-
-__all__ = ["check_size"]
-
 
 MAX_VALUE_BYTES = 1024 * 1024
 MAX_ELEMENT_BYTES = 60_000

@@ -4,8 +4,6 @@ An update reads the key, runs the function, and sends the difference as one batc
 before it sends it, and a replay sends the same one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 
@@ -21,8 +19,6 @@ from coterie._core.ports.store import Commit, Store
 from ..crdt import CrdtEntries, Dot, VersionVector, collect, may_have_garbage
 from ..crdt.counters import is_total, missed_resets
 from ..merged.state.changes import Mutator
-
-__all__ = ["OnRows"]
 
 TOMBSTONES_S = 3600.0
 """The age at which a tombstone is removed by the next update of its key."""

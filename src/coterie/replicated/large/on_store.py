@@ -1,15 +1,11 @@
 """`OnStore`: keeps each key of a large map in one entry of the Store."""
 
-from __future__ import annotations
-
 from coterie._core.effects.steps import Step
 from coterie._core.ports.store import Check, Commit, Put, Store, version_of
 from coterie.errors import Conflict
 
 from ..crdt import EMPTY, CrdtEntries, VersionVector, collect
 from ..merged.state.changes import Mutator
-
-__all__ = ["OnStore"]
 
 _WRITER = 1
 """The only writer id. The Store serializes updates, so none are concurrent and no tombstones are needed."""

@@ -1,7 +1,5 @@
 """The block that runs eventual and causal maps on a node."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Iterable, Mapping
@@ -47,8 +45,6 @@ from .persistence.schema import check_against_disk, check_declaration
 from .persistence.storage import Storage
 from .spec import CAUSAL
 from .state.replica import Replica
-
-__all__ = ["ReplicationBlock"]
 
 _log = logging.getLogger("coterie.replication")
 

@@ -1,7 +1,5 @@
 """Chooses a node's replica directory, and recovers changes from the directories of stopped nodes."""
 
-from __future__ import annotations
-
 import itertools
 import logging
 from collections.abc import Collection, Iterator
@@ -18,8 +16,6 @@ from .persistence.journal import FileJournal
 from .persistence.storage import META, Storage, is_in_use
 from .state.changes import batch_of
 from .state.replica import Replica
-
-__all__ = ["Orphans", "open_storage", "remembered_nodes", "replicas_directory"]
 
 _log = logging.getLogger("coterie.replication")
 

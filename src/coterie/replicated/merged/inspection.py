@@ -1,7 +1,5 @@
 """Reports and metrics about a node's replicas, computed on demand for operators."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Iterator, Mapping
@@ -18,8 +16,6 @@ from .peers.messenger import Contact, Counters, Messenger
 from .persistence.follower import ReplicaFollower
 from .persistence.storage import Storage
 from .state.replica import Replica
-
-__all__ = ["Census", "Inspector", "LogReport", "ReplicaReport"]
 
 _SLICE = 500
 _CENSUS_WAIT_S = 0.2

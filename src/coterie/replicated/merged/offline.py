@@ -4,8 +4,6 @@ Such a node saves the engine's guarantees on its disk. If the engine does not re
 node uses the saved guarantees, behaves as in any other outage, and connects when it can.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os
@@ -29,8 +27,6 @@ from coterie.errors import CoterieError, DeadlineExceeded, Outcome, Unavailable
 
 from .directories import replicas_directory
 from .persistence.journal import sync_directory
-
-__all__ = ["OfflineStart"]
 
 _log = logging.getLogger("coterie.node")
 _WAIT_S = 5.0

@@ -1,12 +1,8 @@
 """`CheckedClock`: timestamps for writes, corrected if this machine's clock is far off. No I/O."""
 
-from __future__ import annotations
-
 import logging
 
 from coterie._core.ports.clock import Clock
-
-__all__ = ["MAX_SKEW_S", "CheckedClock"]
 
 _log = logging.getLogger("coterie.replication")
 

@@ -1,9 +1,6 @@
 """The declaration of an eventual, causal or large map, and the names of its data in the engine."""
 
-from __future__ import annotations
-
 from datetime import timedelta
-from typing import Generic, TypeVar
 
 from coterie._core.kernel.declarations import checked_name
 from coterie._core.ranges import DAY_S, Range, in_seconds
@@ -12,17 +9,13 @@ from coterie.errors import InvalidArgument
 from ..crdt import EMPTY, CrdtEntries, Kind, Mergeable, kind_of
 from ..crdt.deadlines import has_expired
 
-__all__ = ["CAUSAL", "LARGE", "MapSpec", "describe_log", "prefix_of", "topic_of"]
-
-M = TypeVar("M", bound=Mergeable)
-
 LARGE = "large"
 """The consistency level of a `LargeMap`, which is stored only in the engine."""
 CAUSAL = "_causal"
 """The name of the log that all causal maps share. An eventual map has a log of its own name."""
 
 
-class MapSpec(Generic[M]):
+class MapSpec[M: Mergeable]:
     """A map's name, value type, consistency level and TTL. The subclass `MergedMap` adds the operations."""
 
     def __init__(

@@ -7,13 +7,11 @@ The step polls, and pauses for a quarter of the time that it has waited so far. 
 parent is unloaded like any run that sleeps, and the next owner continues here.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -37,10 +35,6 @@ from coterie.errors import (
 
 from .exported import ExportedRuns, RunReport
 from .transport import NEEDS_OPERATOR
-
-__all__ = ["RemoteChild", "poll_pause_s"]
-
-T = TypeVar("T")
 
 _log = logging.getLogger("coterie.workflows")
 
@@ -187,7 +181,7 @@ class RemoteChild:
     def _lost_track(self, why: object) -> MustPark:
         return MustPark(f"the outcome of {self._name} is unknown: {why}")
 
-    async def _retrying(self, request: Callable[[], Awaitable[T]]) -> T:
+    async def _retrying[T](self, request: Callable[[], Awaitable[T]]) -> T:
         """Repeat a request until the provider answers it. As for a local child, this uses no attempts."""
         while True:
             try:

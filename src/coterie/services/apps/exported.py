@@ -1,11 +1,9 @@
 """The service through which other apps start, poll and cancel the runs of an exported workflow."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from types import new_class
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -22,10 +20,6 @@ from coterie._ops.http.problems import internal_problem, problem_of
 from coterie.errors import CorruptData, InvalidArgument, Outcome, Unavailable
 
 from ..policies import idempotent
-
-__all__ = ["RUNS_SUFFIX", "ExportedRuns", "RunReport", "service_class"]
-
-A = TypeVar("A")
 
 _log = logging.getLogger("coterie.workflows")
 
@@ -67,7 +61,7 @@ class RunReport(msgspec.Struct, frozen=True):
         return self.result is not None or (self.problem is not None and self.status != Status.DONE)
 
 
-class ExportedRuns(Generic[A]):
+class ExportedRuns[A]:
     """Starts, polls and cancels the runs of a workflow. Each caller sees only its own runs."""
 
     _workflow: Callable[[], Workflow[..., Any]]

@@ -1,14 +1,11 @@
 """Sends requests to another app with aiohttp's client."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import math
 import ssl
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable
 from contextlib import aclosing, asynccontextmanager
-from typing import TypeVar
 
 import aiohttp
 
@@ -18,10 +15,6 @@ from coterie.errors import CoterieError, InvalidConfiguration
 from ..settings import ProviderSettings
 from .providers import TokenSource, forget_origin
 from .transport import ConnectionBroke, NotSent, Request, Response
-
-__all__ = ["HttpClient"]
-
-T = TypeVar("T")
 
 _CONNECT_S = 5.0
 _CONNECT_SHARE = 0.8
@@ -100,13 +93,13 @@ class HttpClient:
             return TimeoutError()
         return ConnectionBroke(f"the connection to the app {self._app!r} was lost ({type(error).__name__})")
 
-    async def _chunks(self, response: aiohttp.ClientResponse) -> AsyncGenerator[bytes, None]:
+    async def _chunks(self, response: aiohttp.ClientResponse) -> AsyncGenerator[bytes]:
         read = response.content.readany
         has_heartbeats = "coterie-heartbeat" in response.headers  # An older gateway sends none.
         while chunk := await (self._unless_silent(read()) if has_heartbeats else read()):
             yield chunk
 
-    async def _unless_silent(self, answer: Awaitable[T]) -> T:
+    async def _unless_silent[T](self, answer: Awaitable[T]) -> T:
         silence = asyncio.timeout(_MAX_SILENCE_S)
         try:
             async with silence:

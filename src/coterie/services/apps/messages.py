@@ -3,8 +3,6 @@
 `services/http/arguments.py` reads these requests, and docs/reference/wire-format.md describes them.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from functools import lru_cache
@@ -31,8 +29,6 @@ from coterie.errors import (
 from ..outcomes import KeyExpired
 from ..spec import MethodSpec, names_in
 from .transport import Request
-
-__all__ = ["ReceivedProblem", "failure_of", "read_problem", "request_of", "result_of"]
 
 _CODES = {"internal": RemoteError.code, KeyExpired.code: Diverged.code, NotRunning.code: Unavailable.code}
 """The problem codes that mean something else to the caller than to the provider."""

@@ -1,12 +1,10 @@
 """Finds the URL and the token of another app: in the code, in the environment, or in coterie.toml."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import re
 from collections.abc import Awaitable, Callable, Mapping
-from typing import Any, TypeAlias
+from typing import Any
 from urllib.parse import urlsplit
 
 import msgspec
@@ -21,9 +19,7 @@ from coterie.errors import InvalidConfiguration
 
 from ..settings import ProviderSettings
 
-__all__ = ["Provider", "Token", "TokenSource", "forget_origin", "variables_of"]
-
-Token: TypeAlias = str | Callable[[], str | Awaitable[str]]
+type Token = str | Callable[[], str | Awaitable[str]]
 """A bearer token, or a function that returns the current one."""
 
 _REREAD_S = 1.0

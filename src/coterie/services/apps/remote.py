@@ -1,13 +1,11 @@
 """`RemoteWorkflow`: a workflow or a task of another app, which this app can start and wait for."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import logging
 from collections.abc import Callable
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, Generic, NamedTuple, ParamSpec, TypeVar, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 import msgspec
 from msgspec.structs import replace
@@ -15,7 +13,7 @@ from msgspec.structs import replace
 from coterie._core.codec.annotations import set_annotations, signature_of
 from coterie._core.codec.values import Codec
 from coterie._core.concurrency.deadlines import deadline
-from coterie._core.concurrency.synchronous import Synchronous, counts_as_async
+from coterie._core.concurrency.synchronous import Synchronous
 from coterie._core.effects.outages import is_outage
 from coterie._core.effects.stalls import blockage
 from coterie._core.effects.steps import parked_if_durable, recorded, within_scope
@@ -37,17 +35,12 @@ from .messages import failure_of, read_problem
 from .route import explained
 from .transport import NEEDS_OPERATOR
 
-__all__ = ["RemoteHandle", "RemoteWorkflow"]
-
-P = ParamSpec("P")
-R = TypeVar("R")
-
 _log = logging.getLogger("coterie.workflows")
 
 _UNDECLARED_HINT = "that app's `coterie runs show` has the details, and only that app can retry the run"
 
 
-class _Provided(NamedTuple, Generic[R]):
+class _Provided[R](NamedTuple):
     """How to reach a workflow of the app `provider`, and how to read what it sends."""
 
     caller: Declarations
@@ -87,7 +80,7 @@ class _Provided(NamedTuple, Generic[R]):
         return errors.from_failure(failure_of(problem, errors))
 
 
-class RemoteHandle(Synchronous, Generic[R]):
+class RemoteHandle[R](Synchronous):
     """A reference to a run of another app. Only the app that has started the run can use it."""
 
     def __init__(self, provided: _Provided[R], id_: str) -> None:
@@ -181,7 +174,7 @@ class RemoteHandle(Synchronous, Generic[R]):
                 await asyncio.sleep(poll_pause_s(time() - began))
 
 
-class RemoteWorkflow(StepKind, Synchronous, Generic[P, R]):
+class RemoteWorkflow[**P, R](StepKind, Synchronous):
     """A workflow or a task of another app. See `remote_workflow`."""
 
     _is_a_run = True
@@ -216,7 +209,7 @@ class RemoteWorkflow(StepKind, Synchronous, Generic[P, R]):
     def __repr__(self) -> str:
         return f"<remote workflow {self.__qualname__}>"
 
-    @counts_as_async
+    @inspect.markcoroutinefunction
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> Coro[R]:
         """Start a run and wait for its result. When used as a step, the run is a child of the caller."""
         return self._run(*args, **kwargs)

@@ -1,7 +1,5 @@
 """Sends a client's calls to the HTTP gateway of another app."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Iterator, Mapping, Sequence
 from contextlib import aclosing, contextmanager
@@ -36,8 +34,6 @@ from ..spec import MethodSpec, ServiceSpec, UnreadableResult
 from .exported import RUNS_SUFFIX
 from .messages import ReceivedProblem, failure_of, read_problem, request_of, result_of
 from .transport import ConnectionBroke, NoRoute, Response, ResponseTooLarge, TokenRefused, Transport
-
-__all__ = ["ProviderRoute", "explained"]
 
 _MAX_RESPONSE_BYTES = 16 * 1024 * 1024
 """The size limit of a result, an error, or one item of a stream."""
@@ -101,7 +97,7 @@ class ProviderRoute:
 
     async def stream(
         self, target: str, body: bytes, *, timeout_s: float | None, metadata: Metadata | None
-    ) -> AsyncGenerator[bytes, None]:
+    ) -> AsyncGenerator[bytes]:
         """Call a streaming method. The contract is that of `Channel.stream`."""
         method = self._methods[method_in(target)]
         is_endless = timeout_s is None
@@ -160,7 +156,7 @@ class ProviderRoute:
             self._check_size(body)
         return bytes(body)
 
-    async def _events(self, response: Response) -> AsyncGenerator[tuple[bytes, bytes], None]:
+    async def _events(self, response: Response) -> AsyncGenerator[tuple[bytes, bytes]]:
         """Yield the name and the data of each event. The gateway sends the data as one line."""
         unread = bytearray()
         name = b""

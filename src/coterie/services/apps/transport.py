@@ -1,7 +1,5 @@
 """What a route needs from an HTTP client. Tests and simulations replace the client."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Mapping
 from contextlib import AbstractAsyncContextManager
 from typing import NamedTuple, Protocol
@@ -9,18 +7,6 @@ from typing import NamedTuple, Protocol
 from coterie.errors import NotFound, Outcome, PermissionDenied, TooLarge, Unavailable
 
 from ..spec import UnreadableResult
-
-__all__ = [
-    "NEEDS_OPERATOR",
-    "ConnectionBroke",
-    "NoRoute",
-    "NotSent",
-    "Request",
-    "Response",
-    "ResponseTooLarge",
-    "TokenRefused",
-    "Transport",
-]
 
 
 class NotSent(Unavailable):

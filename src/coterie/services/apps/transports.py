@@ -1,7 +1,5 @@
 """Opens one HTTP client for each provider that the app calls."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable
 
@@ -12,8 +10,6 @@ from coterie.errors import InvalidConfiguration
 from ..settings import ServiceSettings
 from .providers import Provider, TokenSource, forget_origin
 from .transport import Transport
-
-__all__ = ["Transports"]
 
 
 class Transports:

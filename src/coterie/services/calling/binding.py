@@ -1,7 +1,5 @@
 """Connects a service's client to its node, and sends each call either in process or over the wire."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
@@ -26,8 +24,6 @@ from ..spec import MethodSpec, ServiceSpec
 from .plans import MAX_TIMEOUT_S, MethodPlan, Plans
 from .quorums import Quorum, call_quorum
 from .remote import MIN_FAIR_TIMEOUT_S, Directory, PendingCall, Remote
-
-__all__ = ["Send", "ServiceBinding", "callee"]
 
 Send = Callable[[MethodPlan, tuple[object, ...], dict[str, object], Call, float], Coroutine[Any, Any, object]]
 """A function that sends a call: `send(plan, args, kwargs, call context, deadline)`."""
@@ -238,7 +234,7 @@ class ServiceBinding:
 
     async def stream(
         self, method: MethodSpec, args: tuple[object, ...], kwargs: dict[str, object], here: Call
-    ) -> AsyncGenerator[object, None]:
+    ) -> AsyncGenerator[object]:
         """Call a streaming method and yield its items. Only the caller's own deadline limits a stream."""
         sent = method.encode_call(args, kwargs)
         if self.local:
@@ -311,7 +307,7 @@ class ServiceBinding:
 
     async def _stream_locally(
         self, method: MethodSpec, sent: tuple[str, bytes], here: Call
-    ) -> AsyncGenerator[object, None]:
+    ) -> AsyncGenerator[object]:
         dispatcher = self._dispatcher
         assert dispatcher is not None  # noqa: S101 - the callers have checked
         inner = callee(here, here.deadline, _outgoing(here))

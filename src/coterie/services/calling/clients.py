@@ -1,11 +1,9 @@
 """Typed clients: proxy objects that have a service's methods and send each call to a node."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import AsyncGenerator, Callable, Coroutine
 from contextlib import aclosing
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -32,18 +30,6 @@ from .binding import ServiceBinding
 from .quorums import Quorum
 from .recording import call_in_scope, stream_in_scope
 
-__all__ = [
-    "ClientMethod",
-    "ClientSpec",
-    "called_by",
-    "client_method",
-    "make_client",
-    "quorum",
-    "send_call",
-    "with_key",
-]
-
-S = TypeVar("S")
 _HOOK = "__coterie_quorum__"
 
 
@@ -180,7 +166,7 @@ def _blocking_if_sync(call: Callable[..., Any], presence: Presence) -> Callable[
     return plain
 
 
-def quorum(client: S, agreeing: int, *, of: int) -> S:
+def quorum[S](client: S, agreeing: int, *, of: int) -> S:
     """Return a client, typed as `client`, that sends each call to `of` nodes concurrently.
 
     As soon as `agreeing` nodes give equal responses (compared by value), the call returns that result, or
@@ -250,11 +236,11 @@ async def send_call(
 
 
 def _streaming(spec: ServiceSpec, method: MethodSpec, bound: object) -> Callable[..., Any]:
-    async def stream(self: object, *args: Any, **kwargs: Any) -> AsyncGenerator[Any, None]:
+    async def stream(self: object, *args: Any, **kwargs: Any) -> AsyncGenerator[Any]:
         binding, here = _binding(bound)
         here.acted = True
 
-        def open_for(here: Call) -> AsyncGenerator[Any, None]:
+        def open_for(here: Call) -> AsyncGenerator[Any]:
             opened = functools.partial(binding.stream, method, args, kwargs)
             if is_tracing():
                 return traced_stream(opened, method, here, local=binding.local)

@@ -4,8 +4,6 @@ The receiver passes a message to the same handlers as the wire does, so permissi
 same on both routes. The inbox applies the payload codec, and cancels the handler if the sender gives up.
 """
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 from functools import partial
@@ -24,8 +22,6 @@ from coterie._core.kernel.runtime import Runtime
 from coterie._core.ports.context import Metadata
 from coterie._core.ports.wire import Channel, Failure, Handlers
 from coterie.errors import DeadlineExceeded, Outcome, TooLarge, Unavailable, Unsupported
-
-__all__ = ["EngineRoute"]
 
 
 class _Message(msgspec.Struct, frozen=True):

@@ -3,15 +3,13 @@
 A plain `except` cannot do this within an execution, because there an outage ends the whole attempt.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict, defaultdict
 from collections.abc import Awaitable, Callable, Coroutine, Hashable
 from datetime import timedelta
 from functools import partial
 from types import FunctionType
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 import msgspec
 from msgspec.structs import replace
@@ -42,11 +40,6 @@ from .binding import ServiceBinding
 from .clients import ClientMethod, client_method, send_call
 from .recording import UseFallback, call_in_scope
 
-__all__ = ["Fallbacks", "fallback", "has_fallback", "last_good"]
-
-P = ParamSpec("P")
-R = TypeVar("R")
-
 _MAX_BYTES = 16 * 1024 * 1024
 """The most memory that a node uses to cache results for `last_good`."""
 _DEADLINE_FRACTION = 0.8
@@ -55,7 +48,7 @@ _ENTRY_BYTES = 500
 """The approximate memory overhead of a cache entry, in addition to its encoded value."""
 
 
-def fallback(
+def fallback[**P, R](
     method: Callable[P, Coroutine[Any, Any, R]], /
 ) -> Callable[[Callable[P, Awaitable[R]]], Callable[P, Coroutine[Any, Any, R]]]:
     """Declare the decorated function as the fallback of a client's method.
@@ -94,7 +87,7 @@ def fallback(
     return declare
 
 
-def last_good(
+def last_good[**P, R](
     method: Callable[P, Coroutine[Any, Any, R]], /, *, max_age_s: float | timedelta
 ) -> Callable[P, Coroutine[Any, Any, R]]:
     """Wrap a client's method so that it falls back on its last result, if at most `max_age_s` old.
@@ -305,7 +298,7 @@ def _needs_spare_time(declared: _MethodFallback | _FunctionFallback, cache: Fall
     return declared.function is not None or cache.recall(key, declared.max_age_s) is not None
 
 
-async def _try_call(
+async def _try_call[R](
     declared: _MethodFallback | _FunctionFallback,
     cache: Fallbacks,
     key: Hashable,

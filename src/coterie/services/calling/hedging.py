@@ -4,23 +4,17 @@ The first response wins. The original request is not cancelled before then, beca
 wrong: the call itself may be keeping the node busy. No task is created until the second request is needed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Awaitable, Callable, Coroutine
 from contextvars import copy_context
-from typing import Any, TypeVar
+from typing import Any
 
 from coterie._core.concurrency.background import cancel_and_wait
 from coterie.errors import CoterieError, Outcome
 
-__all__ = ["with_hedge"]
 
-T = TypeVar("T")
-
-
-async def with_hedge(
+async def with_hedge[T](
     first: Awaitable[T],
     second: Callable[[], Coroutine[Any, Any, T]],
     alarms: dict[Callable[[], None], str],

@@ -1,10 +1,8 @@
 """Turns each method's policy into run-time state: a router, a retry budget and a throttle."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from coterie import Retry
 from coterie._core.ranges import Range
@@ -25,10 +23,6 @@ from ..resilience import (
 from ..resilience.policy import has_default_timeout
 from ..spec import MethodSpec, ServiceSpec
 from .routing import Router
-
-__all__ = ["MAX_TIMEOUT_S", "MethodPlan", "Plans"]
-
-T = TypeVar("T")
 
 MAX_TIMEOUT_S = 86400.0
 """The longest timeout of a call. It also applies if the policy has no timeout."""
@@ -121,7 +115,7 @@ class Plans:
         """Return the plan of each method by its name. An event loop must be running."""
         return {method.name: self._plan(method) for method in self._spec.methods.values()}
 
-    def parts(self, kind: type[T]) -> list[T]:
+    def parts[T](self, kind: type[T]) -> list[T]:
         """Return the objects of type `kind`, such as routers or limiters, that the methods share."""
         return [part for part in self._shared.values() if isinstance(part, kind)]
 
@@ -165,7 +159,7 @@ class Plans:
 
         return Router(policy.breaker, balancer=self._new_balancer(), emit=emit)
 
-    def _share(self, key: object, make: Callable[[], T]) -> T:
+    def _share[T](self, key: object, make: Callable[[], T]) -> T:
         if key not in self._shared:
             self._shared[key] = make()
         found: T = self._shared[key]

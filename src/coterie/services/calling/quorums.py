@@ -4,8 +4,6 @@ This is a quorum read as in Gifford, "Weighted Voting for Replicated Data" (SOSP
 It is meant for methods that return node-local data, such as the contents of a replica.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from typing import TYPE_CHECKING, NamedTuple, Self
@@ -28,8 +26,6 @@ from coterie.errors import (
 from ..spec import MethodSpec
 from .remote import PendingCall, Remote, is_answer
 from .routing import Peer
-
-__all__ = ["Quorum", "Replicated", "call_quorum"]
 
 _MAX_NODES = 64
 _MAX_SHOWN_CHARS = 80

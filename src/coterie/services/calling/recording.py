@@ -4,8 +4,6 @@ The intent to call is recorded before the request is sent, and the reply afterwa
 have no single reply that the callee could store, so within an execution they may only read.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
 from contextlib import aclosing, contextmanager
@@ -37,8 +35,6 @@ from ..apps.transport import NEEDS_OPERATOR, NotSent
 from ..settings import ServiceSettings
 from ..spec import MethodSpec
 from .binding import ServiceBinding
-
-__all__ = ["UseFallback", "call_in_scope", "stream_in_scope"]
 
 
 class UseFallback(msgspec.Struct, frozen=True):
@@ -106,7 +102,7 @@ async def call_in_scope(
 
 
 @contextmanager
-def _explaining_errors(binding: ServiceBinding, method: MethodSpec) -> Generator[None, None, None]:
+def _explaining_errors(binding: ServiceBinding, method: MethodSpec) -> Generator[None]:
     """Park durable work that only an operator can help, and name the callee as the cause of an outage."""
     with waiting_on(f"the app {binding.provider!r}" if binding.provider else f"the service {method.service}"):
         try:
@@ -219,8 +215,8 @@ async def stream_in_scope(
     method: MethodSpec,
     arguments: object,
     here: Call,
-    stream: Callable[[Call], AsyncGenerator[object, None]],
-) -> AsyncGenerator[object, None]:
+    stream: Callable[[Call], AsyncGenerator[object]],
+) -> AsyncGenerator[object]:
     """Yield the items of `stream`. Within a durable execution, record each item in the journal.
 
     If the journal ends partway through the stream, the stream is reopened, and must begin with the same
@@ -251,7 +247,7 @@ async def stream_in_scope(
                 yield item
 
 
-async def _skip(items: AsyncGenerator[object, None], replayed: deque[bytes], method: MethodSpec) -> None:
+async def _skip(items: AsyncGenerator[object], replayed: deque[bytes], method: MethodSpec) -> None:
     """Skip the items of a reopened stream that were already replayed. Raises `Diverged` if they differ."""
     while replayed:
         item = await anext(items, _END)
@@ -265,7 +261,7 @@ async def _next_item(
     binding: ServiceBinding,
     method: MethodSpec,
     step: RecordedStep,
-    items: AsyncGenerator[object, None],
+    items: AsyncGenerator[object],
     replayed: deque[bytes],
 ) -> object:
     try:

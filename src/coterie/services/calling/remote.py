@@ -1,7 +1,5 @@
 """Calls to a service on other nodes: attempts and retries."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
@@ -37,8 +35,6 @@ from ..spec import MethodSpec, names_in, with_names
 from .hedging import with_hedge
 from .plans import MethodPlan
 from .routing import Peer, Router
-
-__all__ = ["MIN_FAIR_TIMEOUT_S", "Directory", "PendingCall", "Remote", "is_answer", "stored_call"]
 
 MIN_FAIR_TIMEOUT_S = 0.1
 """The shortest timeout whose expiry counts against an endpoint's health."""

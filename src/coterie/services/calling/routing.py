@@ -4,8 +4,6 @@ A `Router` avoids endpoints that are suspected to be dead or whose circuit break
 chooses among the others.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection, Iterator, Sequence
 
@@ -23,8 +21,6 @@ from ..resilience import (
     PowerOfTwo,
 )
 from ..resilience.balance import Load
-
-__all__ = ["Peer", "Router"]
 
 _BATCH_S = 0.01
 """Fast successful calls update an endpoint's latency and breaker only once per this interval."""

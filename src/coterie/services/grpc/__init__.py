@@ -10,8 +10,6 @@ gateway's JSON, and `connection` handles HTTP/2.
 See decision 79 in docs/decisions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator
 from contextlib import contextmanager
 
@@ -21,7 +19,7 @@ __all__ = ["needs_extra"]
 
 
 @contextmanager
-def needs_extra() -> Generator[None, None, None]:
+def needs_extra() -> Generator[None]:
     """Turn a missing dependency of this package into an error that says which extra to install."""
     try:
         yield

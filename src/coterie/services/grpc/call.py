@@ -1,7 +1,5 @@
 """Translates a gRPC call into an ASGI request to the HTTP gateway, and the response back into gRPC."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from contextlib import suppress
@@ -17,8 +15,6 @@ from coterie.errors import DeadlineExceeded, InvalidArgument
 
 from .connection import GrpcStream
 from .schema import Rpc
-
-__all__ = ["GrpcCall"]
 
 _CODES = {
     400: StatusCode.INVALID_ARGUMENT,

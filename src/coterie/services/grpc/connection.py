@@ -3,8 +3,6 @@
 Source: "gRPC over HTTP2", in the documents of gRPC.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable, Coroutine
@@ -22,8 +20,6 @@ from coterie._ops.http.problems import HttpError, ResponseHeaders
 from coterie.errors import DeadlineExceeded, TooLarge
 
 from .frames import Frames, is_graceful_goaway
-
-__all__ = ["GrpcConnection", "GrpcStream"]
 
 _HEAD = [(b":status", b"200"), (b"content-type", b"application/grpc")]
 _PREFIX_BYTES = 5
@@ -200,7 +196,7 @@ class GrpcConnection(AcceptedClient):
                     for event in self.h2.receive_data(frame):
                         self._handle(event)
                 self._has_backlog = self._monotonic() > until
-        except (ProtocolError, ValueError):
+        except ProtocolError, ValueError:
             self.shared.malformed += 1
             self._hang_up()
         self.flush_soon()

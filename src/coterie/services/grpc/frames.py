@@ -4,11 +4,7 @@ The h2 library buffers frames of any size, stores every unknown setting, and tre
 as the end of all calls.
 """
 
-from __future__ import annotations
-
 from h2.exceptions import ProtocolError
-
-__all__ = ["Frames", "is_graceful_goaway"]
 
 _PREFACE_BYTES = 24
 _HEAD_BYTES = 9

@@ -3,8 +3,6 @@
 The protobuf schema is derived from the JSON schemas, so that gRPC and OpenAPI cannot disagree.
 """
 
-from __future__ import annotations
-
 import base64
 import math
 import re
@@ -24,8 +22,6 @@ from coterie.errors import InvalidArgument, InvalidConfiguration, TooLarge
 from ..http.openapi import MethodSchemas
 from ..http.schemas import Schema
 from ..spec import MethodSpec, ServiceSpec
-
-__all__ = ["ProtoSchema", "Rpc", "field_number"]
 
 _NULL: Schema = {"type": "null"}
 _UNION: Schema = {"anyOf": []}

@@ -1,7 +1,5 @@
 """Serves the gateway's methods, health checks and reflection to clients of gRPC."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable, Iterable
@@ -25,8 +23,6 @@ from ..spec import ServiceSpec
 from .call import GrpcCall
 from .connection import GrpcConnection, GrpcStream
 from .schema import ProtoSchema
-
-__all__ = ["GrpcServer"]
 
 _log = logging.getLogger("coterie.gateway")
 _HEALTH = "grpc.health.v1.Health"
@@ -98,7 +94,7 @@ class GrpcServer(HttpListener):
             asked = health_pb2.HealthCheckRequest.FromString(
                 await asyncio.wait_for(call.stream.read(), 1.0) or b""
             )
-        except (DecodeError, TimeoutError):
+        except DecodeError, TimeoutError:
             raise HttpError(400, "the health check received no valid request within 1 s") from None
         if asked.service not in self._checked:
             raise HttpError(404, f"there is no such service: {asked.service!r:.100}")

@@ -1,15 +1,11 @@
 """Renders an app's protobuf schema as the text of a `.proto` file."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from google.protobuf.descriptor_pb2 import DescriptorProto
 from google.protobuf.descriptor_pb2 import FieldDescriptorProto as Field
 
 from .schema import ProtoSchema
-
-__all__ = ["proto_text"]
 
 
 def proto_text(schema: ProtoSchema) -> str:

@@ -1,7 +1,5 @@
 """Reads the arguments, the timeout and the idempotency key of a call from its HTTP request."""
 
-from __future__ import annotations
-
 import json
 import re
 from typing import Any
@@ -18,17 +16,6 @@ from coterie.errors import InvalidArgument
 from ..resilience import Policy
 from ..resilience.keys import MAX_KEY
 from ..spec import MethodSpec
-
-__all__ = [
-    "argument_fault",
-    "arguments",
-    "check_content_type",
-    "idempotency_key",
-    "key_age_s",
-    "signature",
-    "timeout",
-]
-
 
 _SECONDS = re.compile(r"[0-9]{1,9}(\.[0-9]{1,9})?")
 

@@ -4,8 +4,6 @@ A request is served as a POST would be, but may only read. Its answer is public 
 can have shaped it. docs/how-to/services/http.md has the rules.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from typing import Any
@@ -18,8 +16,6 @@ from coterie._ops.http.exchange import JSON, Exchange
 from coterie._ops.http.problems import HttpError, ResponseHeaders
 
 from ..spec import MethodSpec
-
-__all__ = ["READS", "Caching", "query_as_json"]
 
 READS = frozenset({"GET", "HEAD"})
 

@@ -4,8 +4,6 @@ The HTML page is self-contained. Its Content Security Policy allows only its own
 hashes, and requests to its own origin.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 
@@ -19,8 +17,6 @@ from coterie._ops.http.config import GatewayConfig
 
 from ..spec import MethodSpec, ServiceSpec
 from .openapi import openapi
-
-__all__ = ["TEMPLATE", "html_index", "json_index"]
 
 _MAX_DEPTH = 6
 

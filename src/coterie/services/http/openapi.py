@@ -1,7 +1,5 @@
 """The services as an OpenAPI 3.1 document."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from http import HTTPStatus
 from typing import Any, cast
@@ -19,8 +17,6 @@ from coterie.errors import CoterieError
 from ..resilience.keys import MAX_KEY
 from ..spec import MethodSpec, ParameterSpec, ServiceSpec
 from .schemas import REF, Schema, Schemas
-
-__all__ = ["MethodSchemas", "openapi"]
 
 _STATUSES: dict[int, str] = {
     400: "The arguments, or a header of the request, are wrong; `errors` says which.",
@@ -203,7 +199,7 @@ class MethodSchemas(Schemas):
             return schema
         try:
             return {**schema, "default": _as_json(parameter.default)}
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             return schema  # The default cannot be written as JSON.
 
 

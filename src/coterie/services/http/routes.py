@@ -1,7 +1,5 @@
 """The routes of services: `/Service/method`, the index at `/`, and `/openapi.json`."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable
 from functools import partial
@@ -31,9 +29,6 @@ from .openapi import openapi
 from .streams import send_stream
 from .versions import refer_to_other_versions
 from .workflows import WorkflowServices
-
-__all__ = ["ServiceRoutes"]
-
 
 _log = logging.getLogger("coterie.gateway")
 

@@ -1,7 +1,5 @@
 """JSON schemas of types. Named types are defined once, and referred to elsewhere."""
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Callable, Iterable, Mapping
@@ -13,8 +11,6 @@ import msgspec
 from coterie._core.codec.descriptions import TYPE_KEY, Choice, decodable, parts, portable_type
 from coterie._core.codec.foreign import scalar_type
 from coterie._core.codec.values import encode_hook
-
-__all__ = ["REF", "Schema", "Schemas"]
 
 Schema = dict[str, Any]
 

@@ -1,7 +1,5 @@
 """Sends the items of a streaming method over HTTP, as newline-delimited JSON or server-sent events."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 
@@ -10,8 +8,6 @@ from coterie._ops.http.exchange import NDJSON, Exchange, StreamFormat
 from coterie._ops.http.request import Headers
 
 from ..spec import MethodSpec
-
-__all__ = ["SSE", "send_stream", "stream_format"]
 
 SSE = StreamFormat(
     b"text/event-stream",

@@ -1,7 +1,5 @@
 """Rolling upgrades: tells an HTTP client to retry if only another version of the app understands its call."""
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Mapping
 
@@ -15,8 +13,6 @@ from coterie.errors import InvalidArgument, Outcome, Unavailable
 
 from ..directory import OFFER, Offer
 from ..spec import ServiceSpec
-
-__all__ = ["offer_methods", "refer_to_other_versions"]
 
 _CAN_DECODE = NodeRequest[tuple[str, bytes | None, bool], bool]("reads")
 """Asks a node whether it has the method at a path such as `/Shop/buy`, and can decode a JSON body for it.
@@ -43,7 +39,7 @@ def offer_methods(runtime: Runtime, services: Mapping[str, ServiceSpec]) -> int:
         try:
             if body is not None:
                 methods[path].decode_json(body)
-        except (InvalidArgument, ValueError, RecursionError):
+        except InvalidArgument, ValueError, RecursionError:
             return False
         return True
 

@@ -4,13 +4,11 @@ The services' methods use ordinary run handles on behalf of the caller, so acces
 apply as usual. The docstrings of those methods appear in the OpenAPI document.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import AsyncIterator, Collection, Mapping
 from contextlib import aclosing
 from datetime import datetime
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -31,11 +29,6 @@ from ..catalog import services_of
 from ..serving.dispatch import CallDispatcher
 from ..settings import ServiceSettings
 from ..spec import MethodSpec, ServiceSpec, describe_method
-
-__all__ = ["WorkflowServices", "describe_workflows", "served_services"]
-
-A = TypeVar("A")
-R = TypeVar("R")
 
 _BY_KEY = "key:"
 """The prefix of run and message ids that are derived from a request's idempotency key."""
@@ -61,7 +54,7 @@ class RunState(msgspec.Struct, frozen=True):
     waits_for: tuple[str, ...]
 
 
-class _Calls(Generic[A, R]):
+class _Calls[A, R]:
     """The HTTP methods that start, inspect and cancel runs of a workflow that takes `A` and returns `R`."""
 
     def __init__(self, workflow: Workflow[..., R], served: Collection[str]) -> None:
@@ -119,7 +112,7 @@ class _Calls(Generic[A, R]):
         return RunState(run.id, run.status, run.started, run.ended, waits_for)
 
 
-class _Messages(Generic[A, R]):
+class _Messages[A, R]:
     """The HTTP methods for one signal, update or query of type `A`. `R` is an update's result type."""
 
     def __init__(self, workflow: Workflow[..., Any], declared: Any) -> None:
@@ -222,14 +215,13 @@ def _latest(app: Declarations, name: str) -> Workflow[..., Any]:
 def _methods(app: Declarations, workflow: Workflow[..., Any], served: Collection[str]) -> dict[str, _Method]:
     """Return a workflow's HTTP methods, keyed by their path below `/workflows/NAME/`."""
     calls = _Calls[Any, Any](workflow, served)
-    types: dict[object, object] = {
-        A: workflow._definition.arguments.type,
-        R: workflow._definition.result.type,
-    }
+    given = workflow._definition.arguments.type, workflow._definition.result.type
+    types: dict[object, object] = dict(zip(_Calls.__type_params__, given, strict=True))
     common = (calls.start, calls.status, calls.follow, calls.result, calls.cancel)
     methods: dict[str, _Method] = {each.__name__: (each, types) for each in common}
     signals = app.declared(Signal)
     queries = app.declared(Query)
+    argument, answer = _Messages.__type_params__
     for name in served:
         if (name in signals) == (name in queries):
             raise InvalidConfiguration(
@@ -239,9 +231,12 @@ def _methods(app: Declarations, workflow: Workflow[..., Any], served: Collection
             )
         declared = signals.get(name) or queries[name]
         messages = _Messages[Any, Any](workflow, declared)
-        types = {A: declared._codec.type}
+        types = {argument: declared._codec.type}
         if isinstance(declared, Update):
-            types = {A: msgspec.structs.fields(declared._request)[0].type, R: declared._answers.type}
+            types = {
+                argument: msgspec.structs.fields(declared._request)[0].type,
+                answer: declared._answers.type,
+            }
             methods[f"update/{name}"] = messages.update, types
         elif isinstance(declared, Signal):
             methods[f"signal/{name}"] = messages.signal, types

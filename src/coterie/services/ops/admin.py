@@ -1,7 +1,5 @@
 """Admin operations that list and call service methods, and show circuit breakers and traffic."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import AsyncGenerator
@@ -26,16 +24,6 @@ from ..calling.clients import ClientSpec, make_client
 from ..catalog import services_of
 from ..spec import MethodSpec, ServiceSpec
 from ..telemetry.statistics import PEER_CALLS
-
-__all__ = [
-    "breakers",
-    "find_method",
-    "methods_of",
-    "replies",
-    "signature_of",
-    "topology",
-]
-
 
 GROUPS = {"services": "Call services, show their circuit breakers, and describe them for gRPC."}
 
@@ -112,7 +100,7 @@ async def methods(runtime: Runtime) -> list[MethodInfo]:
     ]
 
 
-async def replies(app: Declarations, method: MethodSpec, arguments: object) -> AsyncGenerator[bytes, None]:
+async def replies(app: Declarations, method: MethodSpec, arguments: object) -> AsyncGenerator[bytes]:
     """Call a service method, and yield its result, or each item of its stream, as JSON.
 
     `arguments` is the Struct that `MethodSpec.decode_named` returned.

@@ -1,7 +1,5 @@
 """The checks of `coterie doctor` for failing calls, fallbacks, overload and open circuit breakers."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 
 from coterie._core.cluster.node_requests import NodeRequest
@@ -12,9 +10,6 @@ from coterie._ops.doctor.diagnosis import Facts
 
 from ..outcomes import OUTAGE_LOGGER
 from ..resilience.events import PolicyEvent, PolicyEventKind
-
-__all__ = ["CHECKS", "TROUBLE", "policy_findings"]
-
 
 TROUBLE = NodeRequest[None, list[PolicyEvent]]("policy trouble")
 

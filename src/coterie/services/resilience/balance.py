@@ -4,8 +4,6 @@ Sources: Mitzenmacher, "The Power of Two Choices in Randomized Load Balancing" (
 Mirrokni, Thorup and Zadimoghaddam, "Consistent Hashing with Bounded Loads" (2018).
 """
 
-from __future__ import annotations
-
 import bisect
 import math
 from collections.abc import Iterable, Sequence
@@ -18,15 +16,6 @@ import msgspec
 from coterie._core.ranges import Range, in_seconds
 
 from .latency import PeakEwma
-
-__all__ = [
-    "Balancer",
-    "BalancerTarget",
-    "ConsistentHash",
-    "Load",
-    "Loads",
-    "PowerOfTwo",
-]
 
 _MIN_LATENCY_S = 0.005
 """The floor for measured latencies.

@@ -1,15 +1,9 @@
 """Connects the app's cluster-wide rate limits to a node's Store."""
 
-from __future__ import annotations
-
 from coterie._core.node.extensions import Extension
 
 from .events import PolicyEvents
 from .shared_rate import RateBinding, SharedRate
-
-__all__ = [
-    "LimitBlock",
-]
 
 
 class LimitBlock(Extension):

@@ -10,8 +10,6 @@ Source: Nygard, "Release It!" (2007). The sliding window and the ratio of slow c
 documentation.
 """
 
-from __future__ import annotations
-
 import enum
 import math
 from datetime import timedelta
@@ -20,8 +18,6 @@ from typing import TYPE_CHECKING, Annotated
 import msgspec
 
 from coterie._core.ranges import Count, Range, Timeout, check_fields, in_seconds
-
-__all__ = ["Breaker", "BreakerConfig", "BreakerState", "OutcomeWindow"]
 
 _SLICES = 10
 _ROUNDING_S = 1e-6

@@ -1,7 +1,5 @@
 """The events that policies emit for metrics, the doctor and the application's listeners."""
 
-from __future__ import annotations
-
 import enum
 import logging
 from collections.abc import Callable, Sequence
@@ -9,8 +7,6 @@ from collections.abc import Callable, Sequence
 import msgspec
 
 from coterie._core.telemetry.metrics import Counter
-
-__all__ = ["Listener", "PolicyEvent", "PolicyEventKind", "PolicyEvents"]
 
 
 class PolicyEventKind(enum.StrEnum):

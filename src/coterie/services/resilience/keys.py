@@ -1,15 +1,11 @@
 """Validates idempotency keys, and lets user code attach a key to its calls."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 
 from coterie._core.concurrency.synchronous.presence import join_only_app
 from coterie._core.ports.context import enter, leave
 from coterie.errors import InvalidArgument
-
-__all__ = ["MAX_KEY", "check_key", "idempotency_key"]
 
 MAX_KEY = 255
 """The maximum length of an idempotency key, in characters."""

@@ -1,10 +1,6 @@
 """The latency of calls: a moving average that follows peaks. No I/O: time is an input."""
 
-from __future__ import annotations
-
 import math
-
-__all__ = ["PeakEwma"]
 
 
 class PeakEwma:

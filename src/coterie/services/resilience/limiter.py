@@ -1,7 +1,5 @@
 """A concurrency limit for calls, with a bounded queue for the excess."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 
@@ -10,8 +8,6 @@ from coterie._core.ranges import Range
 from coterie.errors import DeadlineExceeded, Outcome, Overloaded
 
 from .queue import AdmissionQueue, Priority, QueueConfig, QueuedCall
-
-__all__ = ["Limiter", "check_limit"]
 
 
 def check_limit(limit: object) -> None:

@@ -1,7 +1,5 @@
 """Interprets the errors of sockets and of the common HTTP libraries, without importing those libraries."""
 
-from __future__ import annotations
-
 import errno
 import socket
 import sys
@@ -12,8 +10,6 @@ from operator import attrgetter
 from typing import NamedTuple
 
 from coterie.errors import CoterieError
-
-__all__ = ["is_client_error", "is_network_error", "retry_after_s"]
 
 _MAX_CAUSES = 10
 _RETRYABLE_STATUSES = frozenset({429, 500, 502, 503, 504})

@@ -8,19 +8,13 @@ Sources: Maurer, "Fail at Scale" (ACM Queue, 2015), for adaptive LIFO, and for t
 Jacobson, 2012) on requests.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from datetime import timedelta
-from typing import TYPE_CHECKING, Annotated, Generic, TypeVar
+from typing import TYPE_CHECKING, Annotated
 
 import msgspec
 
 from coterie._core.ranges import Range, Timeout, check_fields
-
-__all__ = ["AdmissionQueue", "Priority", "QueueConfig", "QueuedCall"]
-
-T = TypeVar("T")
 
 Priority = int
 """The priority of a call, from 0 (highest) to 3."""
@@ -47,7 +41,7 @@ class QueueConfig(msgspec.Struct, frozen=True, kw_only=True):
         check_fields(self, "a queue")
 
 
-class QueuedCall(msgspec.Struct, Generic[T], eq=False):
+class QueuedCall[T](msgspec.Struct, eq=False):
     """A slot in the queue. `gone` is set once the call has been admitted, rejected or abandoned."""
 
     item: T
@@ -56,7 +50,7 @@ class QueuedCall(msgspec.Struct, Generic[T], eq=False):
     gone: bool = False
 
 
-class AdmissionQueue(Generic[T]):
+class AdmissionQueue[T]:
     """A queue of waiting calls.
 
     The queue's owner calls `take` when capacity is free, and `expire` at the time that `next_expiry` returns.

@@ -1,10 +1,6 @@
 """A rate limit within one process. No I/O: time is an input."""
 
-from __future__ import annotations
-
 from coterie._core.kernel.rate import Rate
-
-__all__ = ["Gcra"]
 
 
 class Gcra:

@@ -8,12 +8,10 @@ Times come from the nodes' wall clocks. Over any period, the nodes reserve at mo
 as measured by the clock that is furthest ahead. A node whose clock is behind waits correspondingly longer.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict
 from contextlib import suppress
-from typing import Literal, TypeAlias
+from typing import Literal
 
 import msgspec
 
@@ -45,9 +43,7 @@ from coterie.errors import (
 
 from .events import Listener, PolicyEvent, PolicyEventKind
 
-__all__ = ["RateBinding", "SharedRate", "WhenUnsure"]
-
-WhenUnsure: TypeAlias = Literal["open", "closed"]
+WhenUnsure = Literal["open", "closed"]
 
 _HOLD_S = 1.0
 _MAX_KEYS = 10_000

@@ -1,10 +1,7 @@
 """Applies a policy's rate limit and concurrency limit to calls."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 from coterie.errors import Overloaded, RateLimited
 
@@ -12,10 +9,6 @@ from .events import PolicyEventKind
 from .limiter import Limiter
 from .queue import Priority
 from .rate import Gcra
-
-__all__ = ["Throttle"]
-
-T = TypeVar("T")
 
 
 class Throttle:
@@ -32,7 +25,7 @@ class Throttle:
         self._emit = emit
         self._time = asyncio.get_running_loop().time
 
-    async def run(self, work: Callable[[], Awaitable[T]], *, priority: Priority, until: float | None) -> T:
+    async def run[T](self, work: Callable[[], Awaitable[T]], *, priority: Priority, until: float | None) -> T:
         """Wait until the limits admit the call, and return the result of `work()`.
 
         A rejected call raises `RateLimited` or `Overloaded`. A call that is still queued at `until` raises

@@ -1,7 +1,5 @@
 """A node claims an idempotency key while it runs the call, so that duplicates wait for the reply."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -14,8 +12,6 @@ from coterie._core.cluster.node_lease import NodeLease, NodeLeases
 from coterie._core.effects.outages import OUTAGES
 from coterie._core.ports.store import ABSENT, Check, Commit, Put, version_of
 from coterie.errors import Conflict, CoterieError, LeaseLost
-
-__all__ = ["LeasedClaim"]
 
 
 class LeasedClaim(Claim):

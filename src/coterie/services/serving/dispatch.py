@@ -1,12 +1,10 @@
 """Answers calls: runs the method that a request names, and encodes its result."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Mapping
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from msgspec.structs import astuple, replace
 
@@ -58,10 +56,6 @@ from ..telemetry.statistics import FAULTS, MethodStatistics, call_families
 from ..telemetry.tracing import server_span, traced_answer, traced_items
 from .replies import Replies
 from .shedding import LoopTurn, Shedder
-
-__all__ = ["CallDispatcher", "HostedMethod", "Receiver"]
-
-T = TypeVar("T")
 
 _RETRY_AFTER_S = 0.01
 """The `retry_after_s` of an `Overloaded` error. It is short, because another node may have capacity."""
@@ -190,7 +184,7 @@ class CallDispatcher:
         """The number of calls in flight."""
         return sum(hosted.statistics.pending for hosted in self._methods.values())
 
-    async def run(
+    async def run[T](
         self,
         hosted: HostedMethod,
         arguments: tuple[object, ...],
@@ -254,7 +248,7 @@ class CallDispatcher:
             if shedder is not None:
                 shedder.ended(now, now - began, budget_s, in_progress, failed=failed)
 
-    async def _run_limited(
+    async def _run_limited[T](
         self, hosted: HostedMethod, arguments: tuple[object, ...], here: Call, finish: Callable[[Any], T]
     ) -> T:
         """Run a method as soon as its limiters admit the call."""
@@ -306,7 +300,7 @@ class CallDispatcher:
         self._failed(hosted, error, here)
         return error
 
-    async def iterate(
+    async def iterate[T](
         self,
         hosted: HostedMethod,
         arguments: tuple[object, ...],
@@ -314,7 +308,7 @@ class CallDispatcher:
         finish: Callable[[Any], T],
         *,
         until: float | None,
-    ) -> AsyncGenerator[T, None]:
+    ) -> AsyncGenerator[T]:
         """Run a streaming method in the call context `here`, and yield `finish(item)` for each item.
 
         Raises what the method raises, and `DeadlineExceeded` at `until`, a time of the loop's clock.
@@ -404,7 +398,7 @@ class CallDispatcher:
             return traced_answer(partial(self.run, hosted, arguments, here, hosted.encode), hosted.spec, here)
         return self.run(hosted, arguments, here, hosted.encode)
 
-    def _stream(self, request: Request) -> AsyncGenerator[bytes, None]:
+    def _stream(self, request: Request) -> AsyncGenerator[bytes]:
         hosted, arguments = self.accept(request.target, request.body, streaming=True)
         here = Call(self._node, self._bindings, request.deadline, request.metadata)
         items = self.iterate(hosted, arguments, here, hosted.encode, until=None)

@@ -17,8 +17,6 @@ did, such as a call to another API, may happen twice. An error that says `not_ap
 the next call runs the method.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import logging
@@ -64,8 +62,6 @@ from ..outcomes import too_late
 from ..resilience.keys import check_key
 from ..spec import MethodSpec
 from .claims import LeasedClaim
-
-__all__ = ["Replies", "is_retained"]
 
 _log = logging.getLogger("coterie.services")
 

@@ -15,14 +15,10 @@ Calls that hang count as a backlog, because the node cannot see what they wait f
 whenever some calls are fast would disable shedding for any method with a cache in front of a full pool.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 
 from coterie._core.telemetry.recent import RecentCount
-
-__all__ = ["LoopTurn", "Shedder"]
 
 _TOO_SLOW = 0.75
 """During an overload, a call is rejected if it is predicted to need this fraction of its timeout."""

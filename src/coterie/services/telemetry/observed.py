@@ -3,11 +3,9 @@
 A node uses them only if it has observers or access rules, so that other nodes pay nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
-from typing import Any, TypeVar
+from typing import Any
 
 from coterie._core.kernel.operations import Operations
 from coterie._core.ports.context import CURRENT, Call
@@ -16,10 +14,6 @@ from ..calling.binding import ServiceBinding
 from ..calling.quorums import Quorum
 from ..serving.dispatch import CallDispatcher, HostedMethod
 from ..spec import MethodSpec
-
-__all__ = ["ObservedBinding", "ObservedDispatcher"]
-
-T = TypeVar("T")
 
 
 class ObservedBinding(ServiceBinding):
@@ -50,7 +44,7 @@ class ObservedBinding(ServiceBinding):
 
     async def stream(
         self, method: MethodSpec, args: tuple[object, ...], kwargs: dict[str, object], here: Call
-    ) -> AsyncGenerator[object, None]:
+    ) -> AsyncGenerator[object]:
         with self._operations.begin("call", method.target, method) as operation:
             async with aclosing(super().stream(method, args, kwargs, here)) as items:
                 async for item in items:
@@ -67,7 +61,7 @@ class ObservedDispatcher(CallDispatcher):
 
         self._operations.authorize("call", method.target, "", by_name, here)
 
-    async def run(
+    async def run[T](
         self,
         hosted: HostedMethod,
         arguments: tuple[object, ...],
@@ -82,7 +76,7 @@ class ObservedDispatcher(CallDispatcher):
             operation.result = result = await super().run(hosted, arguments, here, finish, limited=limited)
         return result
 
-    async def iterate(
+    async def iterate[T](
         self,
         hosted: HostedMethod,
         arguments: tuple[object, ...],
@@ -90,7 +84,7 @@ class ObservedDispatcher(CallDispatcher):
         finish: Callable[[Any], T],
         *,
         until: float | None,
-    ) -> AsyncGenerator[T, None]:
+    ) -> AsyncGenerator[T]:
         with self._operations.begin("serve", hosted.spec.target, hosted.spec) as operation:
             self._authorize(hosted.spec, arguments, here)
             items = super().iterate(hosted, arguments, here, finish, until=until)

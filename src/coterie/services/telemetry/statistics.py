@@ -1,7 +1,5 @@
 """The metrics of service calls: counts, errors, durations and concurrency limits."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 
 from coterie import errors
@@ -9,8 +7,6 @@ from coterie._core.telemetry.metrics import Family, counters, gauges
 from coterie._core.telemetry.red import Meter, Reading, WorkKind
 
 from ..resilience import Limiter
-
-__all__ = ["CALLS", "FAULTS", "PEER_CALLS", "MethodStatistics", "call_families"]
 
 CALLS: WorkKind = WorkKind(
     name="method",

@@ -1,10 +1,7 @@
 """The spans of calls, by OpenTelemetry's conventions for RPC."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import aclosing
-from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -13,10 +10,6 @@ from coterie._core.telemetry.tracing import Attributes, Span, child_span, resume
 
 from ..outcomes import Redirect
 from ..spec import MethodSpec
-
-__all__ = ["server_span", "traced_answer", "traced_call", "traced_items", "traced_stream"]
-
-T = TypeVar("T")
 
 
 def _attributes(method: MethodSpec) -> Attributes:
@@ -33,7 +26,7 @@ def _client_span(method: MethodSpec, here: Call, *, local: bool) -> tuple[Span, 
     return span, replace(here, metadata=(here.metadata or Metadata()).with_trace(span.carrier))
 
 
-async def traced_call(
+async def traced_call[T](
     call: Callable[[Call], Awaitable[T]], method: MethodSpec, here: Call, *, local: bool
 ) -> T:
     """Make a call within a span."""
@@ -46,9 +39,9 @@ async def traced_call(
         CURRENT.reset(token)
 
 
-def traced_stream(
-    stream: Callable[[Call], AsyncGenerator[T, None]], method: MethodSpec, here: Call, *, local: bool
-) -> AsyncGenerator[T, None]:
+def traced_stream[T](
+    stream: Callable[[Call], AsyncGenerator[T]], method: MethodSpec, here: Call, *, local: bool
+) -> AsyncGenerator[T]:
     """Call a streaming method within a span."""
     span, inner = _client_span(method, here, local=local)
     return traced_items(stream(inner), span)
@@ -63,13 +56,13 @@ def server_span(method: MethodSpec, here: Call) -> Span:
     return resumed_span(sent.context, _name(method), "server", attributes, expected=(Redirect,))
 
 
-async def traced_answer(answer: Callable[[], Awaitable[T]], method: MethodSpec, here: Call) -> T:
+async def traced_answer[T](answer: Callable[[], Awaitable[T]], method: MethodSpec, here: Call) -> T:
     """Answer a call that has come over the wire, within a span."""
     with server_span(method, here):
         return await answer()
 
 
-async def traced_items(items: AsyncGenerator[T, None], span: Span) -> AsyncGenerator[T, None]:
+async def traced_items[T](items: AsyncGenerator[T], span: Span) -> AsyncGenerator[T]:
     """Yield a stream's items within `span`, which is the current span only while an item is produced."""
     failure = None
     try:

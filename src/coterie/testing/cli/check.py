@@ -1,7 +1,5 @@
 """The `coterie check` command, which reviews an app's design or its compatibility with an old version."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import subprocess
@@ -94,7 +92,7 @@ def _all_compatible(changes: list[DeclarationChange]) -> bool:
 
 
 @contextlib.contextmanager
-def _old_version(target: str, against: str) -> Generator[str, None, None]:
+def _old_version(target: str, against: str) -> Generator[str]:
     """Yield the TARGET of an old version, whose files exist for the duration of the `with` block."""
     if not against.startswith(_REVISION):
         yield against
@@ -106,7 +104,7 @@ def _old_version(target: str, against: str) -> Generator[str, None, None]:
 
 
 @contextlib.contextmanager
-def _checked_out(within: Path, against: str) -> Generator[tuple[Path, Path], None, None]:
+def _checked_out(within: Path, against: str) -> Generator[tuple[Path, Path]]:
     """Yield the root of the repository that contains `within`, and a temporary copy of an old revision."""
     revision = against.removeprefix(_REVISION)
     folder = _git(within, "rev-parse", "--show-toplevel").decode().strip()
@@ -120,7 +118,7 @@ def _checked_out(within: Path, against: str) -> Generator[tuple[Path, Path], Non
 
 
 @contextlib.contextmanager
-def old_program(target: str, module: str, against: str) -> Generator[tuple[str, ...], None, None]:
+def old_program(target: str, module: str, against: str) -> Generator[tuple[str, ...]]:
     """Yield the `sys.path` entries with which the old version of `module` is imported by the same name."""
     with _old_version(target, against) as old, tempfile.TemporaryDirectory(prefix="coterie-") as first:
         path = Path(old.partition(":")[0]).resolve()

@@ -1,7 +1,5 @@
 """The `coterie check-history` command, which checks a history recorded from any system."""
 
-from __future__ import annotations
-
 import json
 import sys
 

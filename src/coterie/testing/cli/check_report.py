@@ -1,14 +1,10 @@
 """Prints the review of `coterie check`."""
 
-from __future__ import annotations
-
 import click
 
 from coterie._ops.cli.output import echo, print_json, visible
 
 from ..review import DesignFinding, Review
-
-__all__ = ["print_review"]
 
 _MAX_EVIDENCE = 6
 

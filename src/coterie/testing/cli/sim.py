@@ -1,7 +1,5 @@
 """The `coterie sim` command, which runs an application in many simulations with injected faults."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

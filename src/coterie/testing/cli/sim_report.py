@@ -1,7 +1,5 @@
 """The output of `coterie sim`: progress and results as text, or one JSON object at the end."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os
@@ -10,7 +8,7 @@ import time
 from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 from rich.progress import BarColumn, MofNCompleteColumn, TextColumn, TimeElapsedColumn
 from rich.progress import Progress as ProgressBar
@@ -22,8 +20,6 @@ from ..simulation.diagram import render
 from ..simulation.errors import without_simulator
 from ..simulation.program import Campaign, CampaignProgress, ShrunkFailure, Trial
 from ..simulation.universes.shrink import runs_of
-
-__all__ = ["JsonReport", "Report", "TextReport"]
 
 _FOLDER = Path(".coterie") / "sim"
 """The folder for the diagrams of failed simulations, and for the files that `--replay` reads."""
@@ -192,7 +188,7 @@ class JsonReport:
         print_json({**self._facts, "universe": facts})
 
 
-Report: TypeAlias = TextReport | JsonReport
+type Report = TextReport | JsonReport
 """The receiver of the progress and the results of `coterie sim`."""
 
 

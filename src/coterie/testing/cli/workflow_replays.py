@@ -1,7 +1,5 @@
 """The `coterie runs export` and `replay` commands, which test new code against recorded runs."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from typing import Annotated, Unpack

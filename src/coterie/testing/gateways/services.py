@@ -3,8 +3,6 @@
 The client and the gateway are the real ones. The wire has the faults: cut links, lost responses and crashes.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
 from contextlib import aclosing, asynccontextmanager
@@ -26,8 +24,6 @@ from coterie._ops.http.request import AsgiMessage
 from coterie.errors import DeadlineExceeded, Outcome, Unavailable
 from coterie.services import ServiceBlock
 from coterie.services.apps.transport import ConnectionBroke, NotSent, Request, Response
-
-__all__ = ["gateway_block"]
 
 _CALLER = "coterie.caller"
 """The ASGI scope key with the name of the calling app."""
@@ -107,7 +103,7 @@ class _Balancer:
             async with aclosing(_chunks(first, parts)) as chunks:
                 yield Response(first.status, media_type, first.headers.get("retry-after", ""), chunks)
 
-    async def _exchange(self, request: Request) -> AsyncGenerator[_Part, None]:
+    async def _exchange(self, request: Request) -> AsyncGenerator[_Part]:
         time = asyncio.get_running_loop().time
         deadline = time() + request.timeout_s
         for node in sorted(self._nodes(), key=lambda _: self._random()):
@@ -124,7 +120,7 @@ class _Balancer:
             return
         raise NotSent(f"cannot connect to any node of the app {self._app!r}")
 
-    async def _send(self, node: str, request: Request, timeout_s: float) -> AsyncGenerator[bytes, None]:
+    async def _send(self, node: str, request: Request, timeout_s: float) -> AsyncGenerator[bytes]:
         channel = self._channels[self._address_of(node)]
         target = f"{self._app}{request.path}"
         body = msgspec.msgpack.encode(
@@ -133,7 +129,7 @@ class _Balancer:
         if "accept" not in request.headers:
             yield await channel.request(target, body, timeout_s=timeout_s)
             return
-        parts = cast("AsyncGenerator[bytes, None]", channel.stream(target, body, timeout_s=timeout_s))
+        parts = cast("AsyncGenerator[bytes]", channel.stream(target, body, timeout_s=timeout_s))
         async with aclosing(parts):
             async for part in parts:
                 yield part
@@ -142,7 +138,7 @@ class _Balancer:
         await self._channels.close()
 
 
-async def _chunks(first: _Part, others: AsyncIterator[_Part]) -> AsyncGenerator[bytes, None]:
+async def _chunks(first: _Part, others: AsyncIterator[_Part]) -> AsyncGenerator[bytes]:
     yield first.body
     async for part in others:
         yield part.body
@@ -170,12 +166,12 @@ class _Server:
         parts = [part async for part in self._answer(request)]
         return msgspec.msgpack.encode(replace(parts[0], body=b"".join(part.body for part in parts)))
 
-    async def stream(self, request: wire.Request) -> AsyncGenerator[bytes, None]:
+    async def stream(self, request: wire.Request) -> AsyncGenerator[bytes]:
         async with aclosing(self._answer(request)) as parts:
             async for part in parts:
                 yield msgspec.msgpack.encode(part)
 
-    async def _answer(self, request: wire.Request) -> AsyncGenerator[_Part, None]:
+    async def _answer(self, request: wire.Request) -> AsyncGenerator[_Part]:
         message = msgspec.msgpack.decode(request.body, type=_Message)
         received = asyncio.Queue[AsgiMessage]()
         received.put_nowait({"type": "http.request", "body": message.body})

@@ -1,15 +1,11 @@
 """Prevents vacuous passes: a history needs a successful read and an update before its verdict can be ok."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass
 
 from .checkers.common import refuse
 from .checkers.register_operations import DELETES, SWAPS
 from .operations import Interval
-
-__all__ = ["Evidence"]
 
 
 @dataclass(frozen=True, slots=True)

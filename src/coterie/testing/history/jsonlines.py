@@ -1,7 +1,5 @@
 """Histories as JSON lines: one record a line, the fields of `HistoryRecord`, others ignored."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable
 from itertools import chain, groupby
@@ -13,8 +11,6 @@ import msgspec
 from coterie.errors import InvalidArgument
 
 from .operations import History, HistoryRecord
-
-__all__ = ["decode_history", "encode_history", "merge_histories", "read_history", "write_history"]
 
 _EXPECTED = (
     'expected an object such as {"process": 0, "type": "invoke", "f": "write", "key": "x", "value": 1,'
@@ -42,7 +38,7 @@ def decode_history(data: bytes | str, *, source: str = "history") -> History:
         data = data.encode()
     try:
         operations = _decoder.decode_lines(data)
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except msgspec.DecodeError, UnicodeDecodeError:
         # Decode again line by line below: the quick way does not say which line is wrong.
         operations = None
     lines = data.splitlines()

@@ -6,8 +6,6 @@ not happen) or `info` (unknown: it may take effect at any later time, or never).
 records is the real-time order; `time` is for people, and for settling times.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Literal
@@ -16,8 +14,6 @@ import msgspec
 from msgspec.structs import replace
 
 from coterie.errors import InvalidArgument
-
-__all__ = ["NEVER", "History", "HistoryRecord", "Interval", "Outcome", "RecordType"]
 
 RecordType = Literal["invoke", "ok", "fail", "info"]
 Outcome = Literal["ok", "fail", "unknown"]
@@ -135,7 +131,7 @@ def show(value: object, limit: int = 80) -> str:
     """Return a value as JSON, cut to about `limit` characters."""
     try:
         text = msgspec.json.encode(value).decode()
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         text = repr(value)
     return text if len(text) <= limit else f"{text[: limit - 4]} ..."
 

@@ -1,7 +1,5 @@
 """Records what clients do while they do it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -9,8 +7,6 @@ from typing import Any
 from coterie.errors import CoterieError, InvalidArgument, Outcome, Overloaded
 
 from .operations import History, HistoryRecord, RecordType
-
-__all__ = ["Recorder", "Running"]
 
 
 class Recorder:

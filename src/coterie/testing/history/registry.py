@@ -1,7 +1,5 @@
 """The models by name, and `check`."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
@@ -24,8 +22,6 @@ from .checkers.workflows import check_workflow
 from .evidence import Evidence
 from .operations import History, HistoryRecord
 from .verdict import Verdict, inconclusive
-
-__all__ = ["MODELS", "Model", "check"]
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,13 +1,9 @@
 """The result of checking a history: ok, violated or inconclusive."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from typing import Any, Literal
 
 from .operations import History, Interval
-
-__all__ = ["Status", "Verdict", "inconclusive", "passed", "violated"]
 
 Status = Literal["ok", "violated", "inconclusive"]
 

@@ -1,14 +1,10 @@
 """The state of a request or stream that the two ends of the memory wire share."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 
 from coterie._core.errors import CoterieError, DeadlineExceeded, Outcome, Unavailable
 from coterie._core.ports.wire import Failure
-
-__all__ = ["STREAM_WINDOW", "MemoryCall"]
 
 STREAM_WINDOW = 16
 """How many items of a stream are buffered before its sender waits for the reader."""

@@ -1,14 +1,10 @@
 """The network that memory wires share, which tests can break."""
 
-from __future__ import annotations
-
 from itertools import permutations, product
 
 from coterie._core.errors import InvalidConfiguration
 
 from .wire import MemoryWire, Switchboard
-
-__all__ = ["MemoryNetwork"]
 
 
 class MemoryNetwork(Switchboard):

@@ -1,7 +1,5 @@
 """The reference implementation of the `Wire` port: calls between the nodes of one process."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 from collections.abc import AsyncGenerator
@@ -15,9 +13,6 @@ from coterie._core.ports.context import Metadata
 from coterie._core.ports.wire import Failure, Handlers, WireGuarantees
 
 from .calls import MemoryCall
-
-__all__ = ["MemoryChannel", "MemoryListener", "MemoryWire", "Switchboard"]
-
 
 _UNWIND_S = 1.0
 """How long `close` waits for cancelled handlers to clean up."""
@@ -129,7 +124,7 @@ class MemoryChannel:
 
     def stream(
         self, target: str, body: bytes, *, timeout_s: float | None, metadata: Metadata | None = None
-    ) -> AsyncGenerator[bytes, None]:
+    ) -> AsyncGenerator[bytes]:
         return self._call(target, body, timeout_s, metadata, stream=True)
 
     def datagram(self, body: bytes) -> None:
@@ -166,7 +161,7 @@ class MemoryChannel:
 
     async def _call(
         self, target: str, body: bytes, timeout_s: float | None, metadata: Metadata | None, *, stream: bool
-    ) -> AsyncGenerator[bytes, None]:
+    ) -> AsyncGenerator[bytes]:
         loop = asyncio.get_running_loop()
         deadline = None if timeout_s is None else loop.time() + timeout_s
         call = self._begin(

@@ -4,8 +4,6 @@ One shell supervises each server, and another one the folder. Each cleans up whe
 nothing is left behind even if this process is killed with SIGKILL.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import tempfile
@@ -18,8 +16,6 @@ from coterie.errors import Outcome, Unavailable
 
 from .linux import drop_root
 from .programs import find_programs
-
-__all__ = ["Folder", "is_ready", "make_folder_for_sockets", "quoted", "tail"]
 
 _REMOVE = 'read _; rm -rf "$0"'
 _SERVE = """

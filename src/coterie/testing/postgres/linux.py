@@ -1,6 +1,4 @@
-"""System calls for child processes that Python 3.11 has no functions for."""
-
-from __future__ import annotations
+"""System calls for child processes that Python has no functions for."""
 
 import ctypes
 import os
@@ -10,8 +8,6 @@ from pathlib import Path
 
 __all__ = ["call_libc", "die_with_parent", "drop_root"]
 
-_CLONE_NEWIPC = 0x08000000
-_CLONE_NEWUSER = 0x10000000
 _PR_SET_PDEATHSIG = 1
 _UNPRIVILEGED_ID = 1000
 
@@ -41,7 +37,7 @@ def drop_root() -> None:
     """
     user = os.geteuid()
     group = os.getegid()
-    call_libc("unshare", _CLONE_NEWUSER | _CLONE_NEWIPC)
+    os.unshare(os.CLONE_NEWUSER | os.CLONE_NEWIPC)
     Path("/proc/self/setgroups").write_text("deny")
     Path("/proc/self/uid_map").write_text(f"{_UNPRIVILEGED_ID} {user} 1")
     Path("/proc/self/gid_map").write_text(f"{_UNPRIVILEGED_ID} {group} 1")

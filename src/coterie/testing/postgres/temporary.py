@@ -1,7 +1,5 @@
 """The context manager that runs a PostgreSQL server for a test."""
 
-from __future__ import annotations
-
 import secrets
 import socket
 import time
@@ -11,8 +9,6 @@ from contextlib import ExitStack, contextmanager
 from coterie.errors import Outcome, Unavailable
 
 from .folder import Folder, is_ready, tail
-
-__all__ = ["temporary_postgres"]
 
 _HOST = "127.0.0.1"
 _START_S = 60.0

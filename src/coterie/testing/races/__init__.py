@@ -15,8 +15,6 @@ framework.
 Start reading at `search`. Decisions 100 and 108 explain the design.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 __all__ = ["race"]

@@ -1,7 +1,5 @@
 """The pipes between a test's process and the forked child that runs the racing calls."""
 
-from __future__ import annotations
-
 import copyreg
 import io
 import os
@@ -14,8 +12,6 @@ from contextlib import suppress
 from typing import Any, NamedTuple, NoReturn
 
 from .outcomes import NotTried, Outcome
-
-__all__ = ["Channel", "Raised", "open_channels"]
 
 
 def _as_memoryview(data: bytes) -> memoryview:

@@ -5,15 +5,11 @@ fork that is killed would leave half a response on the socket. Another connectio
 uncommitted fixtures.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from typing import Any, NamedTuple
 
 from .outcomes import NotTried
-
-__all__ = ["BorrowedConnection", "Result", "TrialDatabase", "check_vendor", "execute_on"]
 
 _COMMITTED = "coterie_committed"
 """The name of the savepoint that marks the latest emulated commit."""
@@ -103,7 +99,7 @@ class TrialDatabase:
         self.execute(f"ROLLBACK TO SAVEPOINT {_COMMITTED}")
 
     @contextmanager
-    def _undone(self, savepoint: str) -> Generator[None, None, None]:
+    def _undone(self, savepoint: str) -> Generator[None]:
         self.execute(f"SAVEPOINT {savepoint}")
         try:
             yield
@@ -116,7 +112,7 @@ class TrialDatabase:
             self.execute("SELECT pg_advisory_unlock_all()")
 
     @contextmanager
-    def _restoring_sequences(self) -> Generator[None, None, None]:
+    def _restoring_sequences(self) -> Generator[None]:
         """Restore PostgreSQL's sequences on exit. A rollback does not, and some tests expect certain ids."""
         query = " UNION ALL ".join(row[0] for row in self.execute(_SEQUENCES).rows)
         if not query:

@@ -1,7 +1,5 @@
 """Finds the line of the project's source code that has issued an SQL statement or sent a message."""
 
-from __future__ import annotations
-
 import inspect
 import os
 import sys
@@ -11,8 +9,6 @@ from contextvars import ContextVar
 from itertools import pairwise
 from types import FrameType
 from typing import NamedTuple
-
-__all__ = ["AWAITED_AT", "Location", "current_location"]
 
 _FRAMEWORKS = (
     "celery.",

@@ -7,18 +7,14 @@ would have waited for the paused one, this order cannot happen, and the trial is
 Wherever the model is unsure, it assumes a lock. That can hide a race, but never invents one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from .database import Result
 from .statements import Statement, Verb
 from .tables import Catalog, Rows, Table, literal
 
-__all__ = ["PausedTransaction", "Transaction", "WouldWait"]
-
-_Execute: TypeAlias = Callable[[], Result]
+type _Execute = Callable[[], Result]
 
 
 class WouldWait(Exception):

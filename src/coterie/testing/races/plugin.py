@@ -1,7 +1,5 @@
 """The pytest plugin that `--races` loads."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import tempfile
@@ -17,8 +15,6 @@ from .clients import intercepting
 from .results import Results
 from .session import Session
 from .settings import read_settings
-
-__all__ = ["RacesPlugin"]
 
 _RESULTS = "coterie_races"
 """The key under which xdist passes the path of the results to its workers."""

@@ -1,15 +1,11 @@
 """The results of the race search, which a test run's processes share through an append-only file."""
 
-from __future__ import annotations
-
 import os
 from collections import Counter
 
 import msgspec
 
 from .outcomes import Finding, Repetition, Step
-
-__all__ = ["Attempt", "Results"]
 
 
 class Attempt(msgspec.Struct):

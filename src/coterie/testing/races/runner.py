@@ -1,7 +1,5 @@
 """The test runner for `manage.py test --testrunner coterie.testing.races.runner.RaceRunner`."""
 
-from __future__ import annotations
-
 import multiprocessing
 import shlex
 import sys

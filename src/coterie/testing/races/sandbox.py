@@ -3,8 +3,6 @@
 An audit hook sees what Python code does. It does not see C libraries that open their own files or sockets.
 """
 
-from __future__ import annotations
-
 import _posixsubprocess
 import _socket
 import os
@@ -20,8 +18,6 @@ from unittest.mock import patch
 
 from ..descriptors import path_of
 from .channel import Channel
-
-__all__ = ["FileBackups", "Sandbox"]
 
 _PROCESS_EVENTS = {"os.exec", "os.fork", "os.forkpty", "os.posix_spawn", "os.system", "subprocess.Popen"}
 _SIGNAL_EVENTS = {"os.kill", "os.killpg"}

@@ -1,7 +1,5 @@
 """The table `[tool.coterie.races]` in a project's `pyproject.toml`."""
 
-from __future__ import annotations
-
 import tomllib
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
@@ -10,8 +8,6 @@ from pathlib import Path
 import msgspec
 
 from coterie.errors import InvalidConfiguration
-
-__all__ = ["Settings", "read_settings"]
 
 _BOOKKEEPING = ("django_session", "django_admin_log")
 

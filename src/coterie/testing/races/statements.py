@@ -1,12 +1,8 @@
 """Classifies SQL statements as reads, writes, locks or transaction control. No I/O."""
 
-from __future__ import annotations
-
 import enum
 import re
 from typing import NamedTuple
-
-__all__ = ["Statement", "Verb", "parse_statement"]
 
 
 class Verb(enum.StrEnum):

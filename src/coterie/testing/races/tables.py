@@ -1,18 +1,14 @@
 """Describes and reads tables with the database's own catalog, so that raw SQL counts like that of an ORM."""
 
-from __future__ import annotations
-
 import enum
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from .database import Result
 
-__all__ = ["Catalog", "Column", "Kind", "Rows", "Table", "literal"]
-
-Rows: TypeAlias = dict[str, dict[str, object]]
+type Rows = dict[str, dict[str, object]]
 """The rows of a table by their primary key as text. Each has its values by column name."""
 
 

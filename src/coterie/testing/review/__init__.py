@@ -8,8 +8,6 @@ Start with `program`. `compatibility` is separate: it compares two versions of a
 --against`. See docs/decisions 0075.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from coterie._core.kernel.settings.config import NodeConfig

@@ -1,7 +1,5 @@
 """Describes a change between two versions of an app, and whether a rolling upgrade tolerates it."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Iterator
 
@@ -11,8 +9,6 @@ from msgspec import inspect
 from coterie._core.codec import parts
 
 from .type_changes import unreadable
-
-__all__ = ["Compatibility", "DeclarationChange", "changes_of_type", "outline"]
 
 
 class Compatibility(enum.StrEnum):

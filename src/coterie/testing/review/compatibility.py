@@ -1,7 +1,5 @@
 """Compares two versions of an app: can their nodes run side by side, as they do in every rolling upgrade?"""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Finds out the storage engine's guarantees and connection limits, for the design review."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 from typing import NamedTuple
@@ -14,8 +12,6 @@ from coterie._core.ports.guarantees import SharingScope
 from coterie._core.ports.usage import ConnectionUsage
 from coterie._core.system import SystemClock, SystemEntropy
 from coterie.errors import CoterieError
-
-__all__ = ["EngineFacts", "inspect_engine"]
 
 _TIMEOUT_S = 5.0
 

@@ -1,13 +1,9 @@
 """The findings of the design review, and the `# coterie: ignore[rule]` comment that silences one."""
 
-from __future__ import annotations
-
 import linecache
 import os
 import re
 from typing import NamedTuple
-
-__all__ = ["DesignFinding", "Place"]
 
 _COMMENT = re.compile(r"#\s*coterie:\s*ignore\[([^\]]*)\]([^#]*)")
 

@@ -1,7 +1,5 @@
 """The review's model of an app: its entry points (`Part`), and the calls that each one makes (`Use`)."""
 
-from __future__ import annotations
-
 import ast
 import asyncio
 import inspect
@@ -9,7 +7,7 @@ import linecache
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from types import MethodType
-from typing import NamedTuple, Protocol, TypeAlias
+from typing import NamedTuple, Protocol
 
 from coterie._core.effects import OUTAGES, remember
 from coterie._core.kernel.settings.config import NodeConfig
@@ -169,7 +167,7 @@ class Part:
         return self.name if self.method else f"the {self.kind} {self.name}"
 
 
-DeclaredPart: TypeAlias = tuple[Part, object, tuple[object, ...]]
+type DeclaredPart = tuple[Part, object, tuple[object, ...]]
 """An entry point, its function, and placeholders for that function's first arguments, such as `self`."""
 
 

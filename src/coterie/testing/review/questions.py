@@ -4,8 +4,6 @@ Source code can show that something is wrong, but never that all is well. So no 
 question without evidence is left out. docs/how-to/testing/checklist.md has all the questions.
 """
 
-from __future__ import annotations
-
 import ast
 import math
 from collections.abc import Iterator
@@ -18,8 +16,6 @@ from coterie._core.ports.guarantees import Durability, SharingScope
 
 from .engine import EngineFacts
 from .program import ReviewedProgram, Use
-
-__all__ = ["DesignAnswer", "answers"]
 
 _IN_A_PARTITION = {
     "strong": "a node that is cut off from the engine refuses to read or write",

@@ -3,8 +3,6 @@
 No application code runs for this, not even a property. An expression that cannot be resolved gives None.
 """
 
-from __future__ import annotations
-
 import ast
 import builtins
 import inspect
@@ -19,18 +17,6 @@ from types import ClassMethodDescriptorType, FunctionType, MethodType, ModuleTyp
 
 from coterie._core.maps import Transaction, Transactional
 from coterie.errors import CoterieError
-
-__all__ = [
-    "Code",
-    "SelfPlaceholder",
-    "code_of",
-    "function_of",
-    "is_installed",
-    "is_ours",
-    "library_of",
-    "names_in",
-    "tree_of",
-]
 
 _Function = ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda
 _COTERIE_VALUE = Transaction

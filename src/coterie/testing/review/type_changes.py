@@ -1,7 +1,5 @@
 """Checks schema compatibility: whether values that were encoded with one type can be decoded with another."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 
@@ -9,8 +7,6 @@ from msgspec import inspect
 
 from coterie._core.codec import field_finder, fields_of, type_name
 from coterie._core.codec.foreign import scalar_type
-
-__all__ = ["removed_fields", "unreadable"]
 
 _TEXT = (inspect.StrType, inspect.DateTimeType, inspect.DateType, inspect.TimeType, inspect.UUIDType)
 _LIMITS = ("gt", "ge", "lt", "le", "multiple_of", "min_length", "max_length", "pattern")

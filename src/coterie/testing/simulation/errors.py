@@ -1,7 +1,5 @@
 """The errors of a simulation, and helpers that find the source location to blame for one."""
 
-from __future__ import annotations
-
 import os
 import sys
 import sysconfig

@@ -5,8 +5,6 @@ stream and the names of the hosts. It injects the fault and returns an `Injected
 possible at the moment.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Callable, Iterable, Sequence
 
@@ -15,8 +13,6 @@ from .network.links import Disturbance
 from .storms import Injected
 from .tape import Stream
 from .world import CLASSES, Inject, World
-
-__all__ = ["NOWHERE", "fault_class"]
 
 
 def fault_class(name: str) -> Callable[[Inject], Inject]:

@@ -12,8 +12,6 @@ host executes its own copy, except in a Django project. `module:attribute#NAME` 
 in that app's `Simulation`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import socket
@@ -113,7 +111,7 @@ def _open_wire(entropy: Entropy) -> Wire:
 
 
 @asynccontextmanager
-async def open_ports(engine: StandIn | None) -> AsyncGenerator[Ports, None]:
+async def open_ports(engine: StandIn | None) -> AsyncGenerator[Ports]:
     """Open this host's clock, entropy, wire and engine client. Without `engine`, use a memory engine."""
     clock = SystemClock()
     entropy = SystemEntropy()
@@ -214,7 +212,7 @@ async def _run(engine: StandIn | None, app: App, config: NodeConfig, watch: Host
 
 
 @asynccontextmanager
-async def _forgiving(watch: HostWatcher) -> AsyncGenerator[None, None]:
+async def _forgiving(watch: HostWatcher) -> AsyncGenerator[None]:
     try:
         yield
     except Exception as error:
@@ -226,7 +224,7 @@ async def _forgiving(watch: HostWatcher) -> AsyncGenerator[None, None]:
 @asynccontextmanager
 async def connected(
     engine: StandIn, app: App | str, *, lease_s: float = SHORT_LEASE_S, watch: HostWatcher | None = None
-) -> AsyncGenerator[App, None]:
+) -> AsyncGenerator[App]:
     """Connect the app as a client, so that its handles work in the `async with` block."""
     loaded = load_app(engine, app)
     watch = watch or HostWatcher()

@@ -1,15 +1,11 @@
 """The pytest plugin for `@universe` tests. It passes on the options, and remembers failed seeds."""
 
-from __future__ import annotations
-
 from collections.abc import Generator
 from functools import partial
 
 import pytest
 
 from .universes.decorator import OPTIONS, PytestOptions, UniverseFailed
-
-__all__ = ["pytest_runtest_call", "pytest_runtest_makereport"]
 
 _CACHE = "coterie/failed-universes"
 _MAX_SEEDS = 20

@@ -4,8 +4,6 @@ The faults of a storm are planned before it begins. Each draws from its own stre
 can be removed without changing the others.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
@@ -14,8 +12,6 @@ from coterie._core.ranges import in_seconds
 
 from .loop.loop import VirtualLoop
 from .tape import Tape
-
-__all__ = ["Fault", "Fired", "Injected", "Plan", "Storm"]
 
 Undo = Callable[[], object]
 

@@ -16,20 +16,13 @@ generators (Claessen and Pałka, 2013) with the choice sequence of Hypothesis (M
     calmer = Tape(7, Edits({"link/*": Edit()}))         # every link calm, the rest as before
 """
 
-from __future__ import annotations
-
 import json
 import math
 import random
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TypeVar
 
 from coterie.errors import InvalidArgument
-
-__all__ = ["Edit", "Edits", "Stream", "Tape"]
-
-T = TypeVar("T")
 
 _MAX_QUOTED = 60
 """How many characters of invalid JSON an error message quotes."""
@@ -168,7 +161,7 @@ class Stream:
         """Return a random int in [0, bound). A draw disabled by an edit returns 0."""
         return int((self._fraction() or 0.0) * bound)
 
-    def choose(self, options: Sequence[T]) -> T:
+    def choose[T](self, options: Sequence[T]) -> T:
         """Return a random item of `options`. A draw disabled by an edit returns the first."""
         return options[self.below(len(options))]
 

@@ -5,14 +5,10 @@ Two runs of one seed must have the same hash. It mixes integers and floats with 
 tenth of a microsecond an event; text goes in by its CRC.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import dataclass
 from typing import Any
 from zlib import crc32
-
-__all__ = ["Trace", "TraceEvent"]
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,8 +14,6 @@ Code reaches a host by its name, through ordinary asyncio. The test's own code r
 the true virtual time, without clock skew, and faults do not affect its connections.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses
@@ -24,7 +22,7 @@ import signal as signals
 from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Iterable, Sequence
 from datetime import timedelta
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from coterie._core.ranges import in_seconds
 from coterie.errors import InvalidArgument
@@ -43,10 +41,6 @@ from .network.loop import SimulationLoop
 from .storms import Fault, Injected, Plan, Storm
 from .tape import Edits, Stream, Tape
 from .trace import Trace
-
-__all__ = ["CLASSES", "Inject", "Members", "World", "run", "swarm"]
-
-T = TypeVar("T")
 
 Inject = Callable[["World", Stream, Sequence[str]], Injected | None]
 CLASSES: dict[str, Inject] = {}
@@ -337,7 +331,7 @@ class World:
         hosts: Iterable[str] | None = None,
         most: int = 12,
         use_swarm: bool = True,
-    ) -> AsyncGenerator[Storm, None]:
+    ) -> AsyncGenerator[Storm]:
         """Inject random faults for the next `duration_s` seconds. Leaving the block stops and undoes them.
 
         `classes` limits the classes of faults, and `hosts` limits their targets, which default to all current
@@ -368,7 +362,7 @@ class World:
         delay_s = in_seconds(delay_s)
         return self.loop.call_in_world(self.loop.time() + delay_s, action)
 
-    def run(self, main: Callable[[World], Coroutine[Any, Any, T]]) -> T:
+    def run[T](self, main: Callable[[World], Coroutine[Any, Any, T]]) -> T:
         """Run `main(world)` to completion and return its result.
 
         Propagates any exception from `main`. If the world is `strict`, also raises `ProcessFailed` if a
@@ -489,7 +483,7 @@ def _checked_classes(classes: Iterable[str] | None) -> tuple[str, ...]:
 
 
 @contextlib.contextmanager
-def _freeze_old_objects() -> Generator[None, None, None]:
+def _freeze_old_objects() -> Generator[None]:
     """Exempt objects that are older than the `with` block from garbage collection.
 
     Their finalizers would mistake a simulated host for the real machine.
@@ -513,7 +507,7 @@ async def _placeholder() -> None:
     """Stand in for a process's main function until the host's own copy of that function is imported."""
 
 
-def run(
+def run[T](
     main: Callable[[World], Coroutine[Any, Any, T]],
     *,
     seed: int = 0,

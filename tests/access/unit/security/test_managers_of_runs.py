@@ -1,7 +1,5 @@
 """The role in `manage` reaches the runs of others."""
 
-from __future__ import annotations
-
 import pytest
 from virtual import on_cluster
 

@@ -1,7 +1,5 @@
 """Rules on each kind of declaration, on real nodes; and mutants that ignore them."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import nullcontext
 from typing import Any

@@ -64,7 +64,7 @@ class Echoing:
     def __getattr__(self, name: str) -> Any:
         return getattr(self._inner, name)
 
-    def connect(self, address: str) -> "Echoing":
+    def connect(self, address: str) -> Echoing:
         return Echoing(self._inner.connect(address))
 
     async def request(self, *given: Any, **named: Any) -> Any:

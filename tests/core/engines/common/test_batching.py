@@ -1,7 +1,5 @@
 """Requests share batches within their bounds, and each caller gets its own result or error."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 from typing import Any

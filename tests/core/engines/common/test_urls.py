@@ -1,7 +1,5 @@
 """What all engines' URLs have in common is read alike, and errors show no password."""
 
-from __future__ import annotations
-
 import re
 from urllib.parse import urlsplit
 

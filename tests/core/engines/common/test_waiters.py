@@ -1,7 +1,5 @@
 """Callers that wait for a key hear of it, and leave nothing behind."""
 
-from __future__ import annotations
-
 import asyncio
 
 from coterie._core.engines.common.waiters import Waiters

@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 import pytest
 
 from coterie._core.engines.memory.engine import MemoryEngine, open_engine

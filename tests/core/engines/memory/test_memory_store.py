@@ -1,7 +1,5 @@
 """What the memory store promises beyond the port's contract, which the conformance suite holds it to."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 

@@ -1,7 +1,5 @@
 """The hooks of the memory network. The port's contract is held by the conformance suite."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator
 
@@ -33,7 +31,7 @@ class Echo:
                 raise
         return bytes(request.body)
 
-    async def stream(self, request: Request) -> AsyncGenerator[bytes, None]:
+    async def stream(self, request: Request) -> AsyncGenerator[bytes]:
         yield bytes(request.body)
 
     def datagram(self, body: bytes, peer: str) -> None:

@@ -1,7 +1,5 @@
 """One of several processes that commit at random; prints what each commit demanded, and what came of it."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

@@ -1,7 +1,5 @@
 """A cluster with engines on it, and a way to look at the database that no fault touches."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """A claim in SQL gives a run one owner, and fences off all others. Each test forces one interleaving."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator

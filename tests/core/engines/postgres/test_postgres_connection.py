@@ -1,7 +1,5 @@
 """What a connection that is broken off raises becomes an outcome."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

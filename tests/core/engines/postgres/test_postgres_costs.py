@@ -1,7 +1,5 @@
 """What the server reads for an operation does not grow with the keys that it is not about, or with time."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import aclosing
 from typing import Any

@@ -1,7 +1,5 @@
 """The server goes, or the way to it: nothing acknowledged is lost, and no outcome is untrue."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Failovers in which the old server closes nothing, or the new one lacks commits or sequences."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager

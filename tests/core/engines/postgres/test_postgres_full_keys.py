@@ -1,7 +1,5 @@
 """Claims set the runs of full keys aside. That saves work, and changes no claim's result."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

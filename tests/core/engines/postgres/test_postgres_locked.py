@@ -1,7 +1,5 @@
 """Somebody locks the tables, as `VACUUM FULL` does: what has come too late does not stay on the server."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager

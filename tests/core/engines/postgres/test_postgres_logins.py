@@ -1,7 +1,5 @@
 """The credentials in the engine's file are read for each new connection."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import asyncpg

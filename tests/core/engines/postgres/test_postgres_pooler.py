@@ -1,7 +1,5 @@
 """Behind a pooler, the engine shares its sessions with the application, and must not disturb them."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import ExitStack
 

@@ -1,7 +1,5 @@
 """The time that the server is away does not count against leases."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The files in `sql/` stand on their own, and agree with the Python code."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,8 +1,6 @@
 """Eight processes fight for the same keys: their commits are as if made one after the other, by their
 versions."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

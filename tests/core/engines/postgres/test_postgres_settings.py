@@ -1,7 +1,5 @@
 """Who may come in, and what the server's settings allow to promise."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 

@@ -1,7 +1,5 @@
 """The procedure for appends to one partition does what the general one does."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """Write skew: PostgreSQL at REPEATABLE READ lets it through, a commit of ours with what it read does not."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import Awaitable, Callable

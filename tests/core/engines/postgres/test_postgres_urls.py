@@ -1,7 +1,5 @@
 """The URLs of hosting providers work as they are, and no demand for security is ignored."""
 
-from __future__ import annotations
-
 from urllib.parse import urlsplit
 
 import pytest

@@ -1,7 +1,5 @@
 """A watch whose commits are larger than what it reads at once."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import aclosing
 

@@ -1,7 +1,5 @@
 """Kills processes that share a SQLite file at random points, and holds the file against their journals."""
 
-from __future__ import annotations
-
 import json
 import os
 import random

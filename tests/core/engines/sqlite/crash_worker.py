@@ -5,8 +5,6 @@ after it `["a", kind, ...]` with what was answered; `["!", text]` is a broken pr
 `write`, done before the next operation, so what is in the journal outlives SIGKILL.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

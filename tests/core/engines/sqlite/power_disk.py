@@ -4,8 +4,6 @@ The calls are seen where SQLite itself makes them: in the methods of its files (
 reach the real files as well; a loss of power is played afterwards, at any moment of the record, on a `Disk`.
 """
 
-from __future__ import annotations
-
 import ctypes
 import sqlite3
 from collections.abc import Callable, Iterator, Sequence

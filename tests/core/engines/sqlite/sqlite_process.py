@@ -3,8 +3,6 @@
 Run as a program it is that process; imported, it offers `Process`, the test's handle of one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """What the tests of the SQLite engine share: engines with a clock and bounds of their own."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 from collections.abc import AsyncIterator, Iterator

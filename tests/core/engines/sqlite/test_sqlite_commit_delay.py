@@ -1,7 +1,5 @@
 """The writer gives other processes their turn, and never waits for long or often in vain."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 from collections.abc import AsyncIterator

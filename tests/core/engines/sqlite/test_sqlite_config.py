@@ -1,7 +1,5 @@
 """URLs, and what can never be a database."""
 
-from __future__ import annotations
-
 import os
 import resource
 import subprocess

@@ -1,7 +1,5 @@
 """SIGKILL at random points. `COTERIE_TEST_SEED` repeats the choices, though not the machine's timing."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The file itself: damaged, foreign, newer, half made, full."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Processes find the writer, whoever that is and whatever happens to its files."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from itertools import count

@@ -1,7 +1,5 @@
 """What an operator may do to the file, its folder and its process while others use it."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

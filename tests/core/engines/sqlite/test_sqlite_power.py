@@ -1,7 +1,5 @@
 """The power fails at random moments: with our default no acknowledged commit is lost, with NORMAL some."""
 
-from __future__ import annotations
-
 import random
 import sys
 from collections.abc import Iterator

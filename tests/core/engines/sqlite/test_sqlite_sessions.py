@@ -1,7 +1,5 @@
 """An operation that is asked again is answered, not done again, for as long as its asker may ask."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 from contextlib import closing, suppress

@@ -1,7 +1,5 @@
 """Several engines on one file: what they see of each other, and what they do to each other."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import struct

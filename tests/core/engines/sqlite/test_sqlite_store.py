@@ -1,7 +1,5 @@
 """What the store on SQLite promises beyond the port's contract, and where its bounds are."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import product
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The writer goes, in every way: the others go on, and nothing that was acknowledged is lost."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """The versions that the writer keeps in memory are those of the file, whatever happens to it."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterator, Sequence
 from contextlib import closing

@@ -1,7 +1,5 @@
 """A memory store, and a context in which the handles find it."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterator
 from typing import Any
 

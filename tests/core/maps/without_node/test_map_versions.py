@@ -1,7 +1,5 @@
 """Two versions of a program share a map; the new one has added a field and a member of an enum."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import aclosing

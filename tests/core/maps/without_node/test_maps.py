@@ -1,7 +1,5 @@
 """A strong map: typed values, versions, updates, scans and watches."""
 
-from __future__ import annotations
-
 import asyncio
 import enum
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Transactions: isolation, retries, and what is not retried."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 from typing import Any

@@ -3,8 +3,6 @@
 Django's settings belong to a whole process, so each test starts processes of its own.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """`pytest --races` on a project with pairs of faulty and cured views."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

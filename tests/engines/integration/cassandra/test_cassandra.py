@@ -1,7 +1,5 @@
 """Large maps on real members of Cassandra."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AbstractAsyncContextManager, suppress
 from pathlib import Path

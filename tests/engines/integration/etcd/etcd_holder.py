@@ -5,8 +5,6 @@
 It prints a JSON line for each step: the token, that it is about to stop, and what became of the write.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

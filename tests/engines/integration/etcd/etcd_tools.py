@@ -1,7 +1,5 @@
 """A cluster with engines on it."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 

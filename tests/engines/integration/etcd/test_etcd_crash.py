@@ -1,7 +1,5 @@
 """Members go, or the way to them: nothing acknowledged is lost, and no outcome is untrue."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

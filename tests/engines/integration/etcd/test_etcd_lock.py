@@ -1,7 +1,5 @@
 """A lock on etcd without its fencing token lets two write (etcd issue 11456); with it, it does not."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

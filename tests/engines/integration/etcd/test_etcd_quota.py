@@ -1,7 +1,5 @@
 """etcd takes no writes when its history has filled the space: it is deleted before, or the error says how."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Who may come in, what may be written, and what becomes of a watch whose past was compacted."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 

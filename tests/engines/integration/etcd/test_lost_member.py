@@ -1,7 +1,5 @@
 """Locks and elections go on, exclusively, when the engine loses the member that leads it."""
 
-from __future__ import annotations
-
 import pytest
 from core.locks.workers import check_increments, worker
 from lab import servers as lab

@@ -1,7 +1,5 @@
 """The other team: a program that owns a topic, and uses plain confluent-kafka."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import uuid

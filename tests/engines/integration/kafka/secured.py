@@ -1,7 +1,5 @@
 """A Kafka as a company runs it: users log in with SCRAM, and may do only what an ACL allows."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Mapping
 from concurrent.futures import Future

@@ -1,7 +1,5 @@
 """Topics and consumer groups that are shared with programs that use plain confluent-kafka."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections import Counter

@@ -1,7 +1,5 @@
 """A subscription is Kafka's consumer group, and a replay leaves the owner's topic alone."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta

@@ -1,7 +1,5 @@
 """The log on a real broker: what an append becomes there, and what it refuses."""
 
-from __future__ import annotations
-
 import asyncio
 import struct
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Logins and missing rights, on a Kafka with ACLs."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

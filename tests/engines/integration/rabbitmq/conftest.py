@@ -1,7 +1,5 @@
 """One broker for all tests of a file. A test that kills it starts it again."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 

@@ -1,7 +1,5 @@
 """Quorum queues of a program that knows nothing of Coterie, on a real broker."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence

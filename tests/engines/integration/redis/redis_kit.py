@@ -1,7 +1,5 @@
 """What the tests of Redis share: engines, raw commands, and writers that remember what they were told."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager

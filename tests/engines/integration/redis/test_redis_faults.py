@@ -1,7 +1,5 @@
 """A server that dies, stops, is cut off or demoted: nothing acknowledged is lost, and no outcome is a lie."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import aclosing, suppress
 

@@ -1,7 +1,5 @@
 """Who is let in, and which servers are taken: the URL, logins, TLS, and the settings behind the promises."""
 
-from __future__ import annotations
-
 from collections.abc import Coroutine
 from contextlib import suppress
 from socket import socket

@@ -1,7 +1,5 @@
 """What the tests of ZooKeeper and Consul share: clients, logins, and writes that bypass the engine."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any

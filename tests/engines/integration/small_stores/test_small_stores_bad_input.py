@@ -1,7 +1,5 @@
 """ZooKeeper and Consul say what is wrong with a URL, a login, a certificate, their data or a commit."""
 
-from __future__ import annotations
-
 import asyncio
 import traceback
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """`coterie data copy` moves an app to ZooKeeper or Consul and back, in commits that they can take."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A client that writes as fast as it can costs no idle node its lease."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from contextlib import AsyncExitStack

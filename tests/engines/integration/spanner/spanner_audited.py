@@ -1,7 +1,5 @@
 """Uses the emulator at a URL, and prints each address and each file of credentials that the process tried."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

@@ -1,7 +1,5 @@
 """Engines on an emulator of their own, and a relay before it that counts calls and can spoil them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator

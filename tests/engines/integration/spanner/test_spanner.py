@@ -1,7 +1,5 @@
 """What the conformance suite does not ask: bad input, lost answers, and whom the client talks to."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

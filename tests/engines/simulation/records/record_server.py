@@ -1,13 +1,10 @@
 """The least that the base asks of a server, in memory, behind a network that loses requests and answers."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
-from typing import TypeVar
 
 from coterie._core.ports import Consistency, Durability, SharingScope, StoreGuarantees
 from coterie._core.system import SystemEntropy
@@ -21,8 +18,6 @@ from coterie.engines.records import (
     TransactionPlan,
 )
 from coterie.errors import Outcome, Unavailable
-
-T = TypeVar("T")
 
 GUARANTEES = StoreGuarantees(
     engine="records",
@@ -77,7 +72,7 @@ class Site:
     async def apply(self, plan: TransactionPlan) -> int:
         return await self._ask(lambda: self._apply(plan))
 
-    async def states(self, prefix: bytes) -> AsyncGenerator[tuple[list[StoredRecord], int], None]:
+    async def states(self, prefix: bytes) -> AsyncGenerator[tuple[list[StoredRecord], int]]:
         while True:
             changed = self.changed
             yield await self.scan(prefix, prefix + END, None)
@@ -108,7 +103,7 @@ class Site:
             self.changed = asyncio.Event()
         return self.revision
 
-    async def _ask(self, answer: Callable[[], T]) -> T:
+    async def _ask[T](self, answer: Callable[[], T]) -> T:
         def unheard() -> None:
             try:
                 answer()

@@ -1,7 +1,5 @@
 """The base of ZooKeeper, Consul and Spanner keeps the port's promises, also when answers are lost."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """The certificates in the URL of an engine."""
 
-from __future__ import annotations
-
 import pytest
 
 from coterie.engines.urls import ClientConfig

@@ -1,7 +1,5 @@
 """An engine is found by its descriptor alone, and its client library is needed only where it is used."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A missing right is found when the engine opens, and not when a script first needs it."""
 
-from __future__ import annotations
-
 import re
 
 from coterie.engines.redis import scripts

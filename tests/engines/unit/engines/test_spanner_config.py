@@ -1,7 +1,5 @@
 """URLs and logins of Spanner. No test here looks for credentials."""
 
-from __future__ import annotations
-
 import pytest
 from google.auth.credentials import AnonymousCredentials
 from google.auth.exceptions import DefaultCredentialsError

@@ -1,7 +1,5 @@
 """uvloop closes a transport before the task that reads from it is told, and then raises on each write."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import AsyncIterator

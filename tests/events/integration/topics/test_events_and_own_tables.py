@@ -2,8 +2,6 @@
 
 # ruff: noqa: F811 - the tests ask for the imported fixture by its name
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -3,8 +3,6 @@
 The lab has no schema registry server. `Registry` stands in for one, and serves both clients.
 """
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import json

@@ -1,7 +1,5 @@
 """A handler that holds the GIL for seconds does not cost its node the partition."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

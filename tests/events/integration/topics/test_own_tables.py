@@ -1,7 +1,5 @@
 """`db.add(session, topic.event(...))` publishes an event if a transaction on the program's tables commits."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator, Sequence
 from contextlib import aclosing

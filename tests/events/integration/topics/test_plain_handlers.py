@@ -1,7 +1,5 @@
 """Plain handlers run on threads, and an attempt lasts as long as its thread."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections import Counter

@@ -1,7 +1,5 @@
 """Lag, rates, readers and rewinding agree on the number of events."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

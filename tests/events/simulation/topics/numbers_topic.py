@@ -1,7 +1,5 @@
 """A topic of numbers, and what the tests of consumers do with it."""
 
-from __future__ import annotations
-
 import random
 import time
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """The program `courier`, on a Coterie that lacks one safeguard of topics."""
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 from safeguards import switch_off

@@ -1,7 +1,5 @@
 """What consumers do with bad input, when nodes come and go, and at their limits. All times are virtual."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The journal of a handler is damaged."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Effects happen once and in order, whichever write goes wrong."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable, Sequence

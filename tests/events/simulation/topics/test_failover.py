@@ -1,7 +1,5 @@
 """The partitions of a crashed node move before its lease ends, and no others do. All times are virtual."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 

@@ -1,7 +1,5 @@
 """Handlers and views that write to strong maps."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

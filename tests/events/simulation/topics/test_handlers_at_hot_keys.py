@@ -1,7 +1,5 @@
 """Transactional handlers take turns with other transactions at a hot key."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 

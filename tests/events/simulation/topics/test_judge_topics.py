@@ -1,7 +1,5 @@
 """`coterie sim` judges topics without test code, and finds repeated effects and zombies."""
 
-from __future__ import annotations
-
 import sys
 from contextlib import closing
 from pathlib import Path

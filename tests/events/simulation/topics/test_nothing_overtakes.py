@@ -1,7 +1,5 @@
 """No event is skipped or overtaken: on whichever way it comes, and while its topic grows or is replaced."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import defaultdict

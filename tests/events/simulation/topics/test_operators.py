@@ -1,7 +1,5 @@
 """Rewinds, replays of dead letters, moves, restored backups and wrong clocks. All times are virtual."""
 
-from __future__ import annotations
-
 import asyncio
 import operator
 import random

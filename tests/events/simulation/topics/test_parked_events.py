@@ -1,7 +1,5 @@
 """What gives up becomes a dead letter with its journal, and continues where it was. All times are virtual."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from functools import partial

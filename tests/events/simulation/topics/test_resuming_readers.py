@@ -1,7 +1,5 @@
 """Readers that disconnect and resume get each event once and in order under every fault."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from contextlib import suppress

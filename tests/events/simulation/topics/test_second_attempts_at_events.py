@@ -1,7 +1,5 @@
 """What the second attempt at handling or publishing an event finds."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import aclosing, suppress
 from types import MappingProxyType

@@ -1,7 +1,5 @@
 """Groups handle each event once, and in order, under every fault of the simulator."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

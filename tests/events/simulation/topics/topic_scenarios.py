@@ -8,8 +8,6 @@ nodes and the engine:
 * what a plain handler changes through a map happens once.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Live events, a backlog and restarts give the same results as a plain recomputation."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import sys

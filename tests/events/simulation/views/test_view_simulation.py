@@ -1,7 +1,5 @@
 """Views count each event once and call back once: under faults, and while their version changes."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Watermarks, late events and the bounds on state, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import aclosing, suppress
 from datetime import UTC, datetime, timedelta

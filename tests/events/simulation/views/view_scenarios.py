@@ -4,8 +4,6 @@ Each partition has one sender, whose events are at most `LATE_S` out of order. S
 the views must compute follows from the events alone.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter
@@ -14,7 +12,7 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from functools import partial
 from itertools import count
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 from zlib import crc32
 
 from coterie import App, CoterieError, StrongMap, Transaction
@@ -24,8 +22,6 @@ from coterie.events import Join, Sliding, Topic, Tumbling, View
 from coterie.testing.simulation import World
 from coterie.testing.simulation.nodes import connected, run_node
 from coterie.testing.simulation.standin import StandIn
-
-T = TypeVar("T")
 
 NODES = ("a", "b")
 EVENTS = 20
@@ -137,7 +133,7 @@ class Program:
         return {f"{name}: {item.key}": item.value for name, each in maps async for item in each.scan()}
 
 
-async def answer(ask: Callable[[], Awaitable[T]]) -> T:
+async def answer[T](ask: Callable[[], Awaitable[T]]) -> T:
     while True:
         with suppress(CoterieError):
             return await ask()

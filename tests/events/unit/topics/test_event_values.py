@@ -1,7 +1,5 @@
 """An `Event` is the same value in every attempt. `tests/upgrades` continues a journal of release 0.4."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 
 from virtual import virtual

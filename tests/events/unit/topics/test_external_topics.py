@@ -1,7 +1,5 @@
 """Tests of a program with external topics need no broker, and each event's type is checked."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any

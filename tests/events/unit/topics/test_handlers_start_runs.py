@@ -1,7 +1,5 @@
 """Transactional handlers start and signal runs."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

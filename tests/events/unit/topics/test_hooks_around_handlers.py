@@ -1,7 +1,5 @@
 """`App.around_attempt` wraps handlers too, and no context passes through an event."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextvars import ContextVar
 

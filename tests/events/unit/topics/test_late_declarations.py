@@ -1,7 +1,5 @@
 """A running node would never learn of a new declaration, so that is refused."""
 
-from __future__ import annotations
-
 import operator
 
 import pytest

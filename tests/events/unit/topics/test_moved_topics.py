@@ -1,7 +1,5 @@
 """Groups go on where they were when their topics move to another engine."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager

@@ -1,7 +1,5 @@
 """Plans are balanced within each group and across groups, and they settle."""
 
-from __future__ import annotations
-
 from collections import Counter
 from itertools import chain
 

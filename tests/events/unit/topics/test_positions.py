@@ -1,7 +1,5 @@
 """A group goes on where it was, whatever happens to the log."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from contextlib import aclosing

@@ -1,7 +1,5 @@
 """However events are read, parked and handed over, each is handled once, in the order of its key."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

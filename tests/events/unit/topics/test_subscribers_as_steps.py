@@ -1,7 +1,5 @@
 """A subscriber is still a function."""
 
-from __future__ import annotations
-
 from virtual import virtual
 
 from coterie import App, step

@@ -1,7 +1,5 @@
 """Mistakes of new users, and events that nobody expects."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import aclosing
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """What operators do to running groups: upgrades, replays, dead letters and metrics."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Topics on a cluster: each group gets each event, in the order of its key, and effects happen once."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """`coterie topics`: what it shows, and dead letters that are handled after all."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Callable

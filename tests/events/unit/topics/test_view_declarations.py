@@ -1,7 +1,5 @@
 """Mistakes in the declaration of a view are refused with advice."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -4,8 +4,6 @@ Hadoop listens on many ports and asks for no password. So it runs only in a netw
 but loopback, where it can also keep its usual ports.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

@@ -1,7 +1,5 @@
 """A program that runs commands as jobs of YARN."""
 
-from __future__ import annotations
-
 from coterie import App
 from coterie.integrations.yarn import Application, Yarn
 

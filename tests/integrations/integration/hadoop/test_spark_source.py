@@ -1,7 +1,5 @@
 """Real Spark, in one process, reads maps and topics."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from datetime import UTC, date, datetime, timedelta

@@ -1,7 +1,5 @@
 """Jobs on real YARN, while their nodes are killed and frozen. YARN's list of applications is the oracle."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shlex

@@ -1,7 +1,5 @@
 """The program whose maps and topics Spark reads."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from datetime import date, datetime, timedelta
 from decimal import Decimal

@@ -1,7 +1,5 @@
 """AWS's runtime emulator for Lambda, which takes one call at a time."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

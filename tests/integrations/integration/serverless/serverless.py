@@ -1,7 +1,5 @@
 """A shop that is served by sandboxes which are no members."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`app.asgi(member=False)`: a process that may be frozen serves requests, and holds nothing."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Tasks with `process=True` on a node's worker processes, including handlers written for Lambda."""
 
-from __future__ import annotations
-
 import asyncio
 import operator
 import os

@@ -1,7 +1,5 @@
 """Tasks that run in a node's worker processes."""
 
-from __future__ import annotations
-
 import os
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Which networks this machine can have."""
 
-from __future__ import annotations
-
 import pytest
 from lab.servers import NetworkKind
 from requirements import require_network_namespaces

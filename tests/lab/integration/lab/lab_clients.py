@@ -1,18 +1,14 @@
 """Plain clients, as anybody would write them: what the lab does must show through them."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 from collections.abc import Awaitable, Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import httpx
 
-T = TypeVar("T")
 
-
-async def eventually(act: Callable[[], Awaitable[T]], within_s: float = 30.0) -> T:
+async def eventually[T](act: Callable[[], Awaitable[T]], within_s: float = 30.0) -> T:
     """Repeat `act` until it does not fail: what a client does while an engine elects."""
     failure: BaseException | None = None
     try:
@@ -20,7 +16,7 @@ async def eventually(act: Callable[[], Awaitable[T]], within_s: float = 30.0) ->
             while True:
                 try:
                     return await asyncio.wait_for(act(), 2.0)
-                except (TypeError, AttributeError, AssertionError):
+                except TypeError, AttributeError, AssertionError:
                     raise  # a mistake in the test
                 except Exception as error:
                     failure = error

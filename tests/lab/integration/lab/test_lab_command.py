@@ -1,7 +1,5 @@
 """`python -m lab`, as a person uses it."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Nothing outlives a laboratory: not after the body, an error, a cancellation, or the end of its process."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """etcd in the lab, seen through its JSON gateway."""
 
-from __future__ import annotations
-
 import asyncio
 
 import httpx

@@ -1,7 +1,5 @@
 """What the lab's networks do to a connection, and how it says what cannot be done."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from contextlib import suppress

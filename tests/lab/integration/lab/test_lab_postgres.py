@@ -1,7 +1,5 @@
 """PostgreSQL in the lab, seen through asyncpg."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any

@@ -1,7 +1,5 @@
 """Valkey and Redis in the lab, seen through redis-py."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import lab

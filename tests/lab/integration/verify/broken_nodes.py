@@ -1,7 +1,5 @@
 """The program of the workload `workflows` on nodes that forget their journals."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

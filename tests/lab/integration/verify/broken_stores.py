@@ -1,7 +1,5 @@
 """Engines with one safeguard taken away each, which `verify` must find."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from lab.verify import System

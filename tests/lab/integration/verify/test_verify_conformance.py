@@ -1,7 +1,5 @@
 """`python -m lab verify URL --conformance` runs the suites beside the data that a server has."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """Real engines under faults keep what their adapters promise."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """`verify` finds what is broken: one safeguard of an engine is taken away at a time."""
 
-from __future__ import annotations
-
 import pytest
 from broken_stores import BrokenSystem
 from lab.verify import WORKLOADS, Report, Standing, VerifyConfig, verify

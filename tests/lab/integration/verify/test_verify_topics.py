@@ -1,7 +1,5 @@
 """Topics on real nodes and brokers: kill -9 and pauses of both break nothing."""
 
-from __future__ import annotations
-
 import pytest
 from lab.verify import Fault, Standing, VerifyConfig, verify
 from seeds import nightly

@@ -1,7 +1,5 @@
 """What is known of an engine is found again, and is reported as what it does not promise."""
 
-from __future__ import annotations
-
 import pytest
 from lab.verify import Fault, Standing, VerifyConfig, verify
 

@@ -1,7 +1,5 @@
 """Workflows on real nodes and engines: kill -9 and pauses of both break nothing, and a mutant is found."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

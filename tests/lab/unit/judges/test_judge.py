@@ -1,7 +1,5 @@
 """The judge knows right histories from wrong ones, each seen through recorded ports."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """The judge knows right from wrong in what locks and schedules gave out."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

@@ -1,7 +1,5 @@
 """The judge knows right from wrong in what rate limits let through, by clocks that agree or do not."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 

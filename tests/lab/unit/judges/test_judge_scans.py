@@ -1,7 +1,5 @@
 """The judge knows right from wrong in what scans of maps found."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

@@ -1,7 +1,5 @@
 """What cannot be asked for is refused with what can."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """What a violation means, given what was promised."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import msgspec

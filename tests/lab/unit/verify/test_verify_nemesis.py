@@ -1,7 +1,5 @@
 """Faults are done to whom they aim at, undone in any case, and trouble with one does not end the run."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """The plan of faults and work follows from the seed alone."""
 
-from __future__ import annotations
-
 import random
 from itertools import islice, pairwise
 

@@ -1,7 +1,5 @@
 """What a report says about a run."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Counting what happened when."""
 
-from __future__ import annotations
-
 import pytest
 from lab.verify.tally import Tally, percentile, sparkline
 

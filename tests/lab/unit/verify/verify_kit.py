@@ -1,7 +1,5 @@
 """Reports made by hand, and members that only note what is done to them."""
 
-from __future__ import annotations
-
 from lab.verify import WORKLOADS, Report, VerifyConfig
 from lab.verify.guarantees import DeclaredGuarantees
 from lab.verify.judge import judge, judge_progress

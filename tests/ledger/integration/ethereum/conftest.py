@@ -1,7 +1,5 @@
 """An anvil for each test."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import AsyncIterator
 from pathlib import Path

@@ -1,13 +1,11 @@
 """A real anvil that mines only when it is told to, and two contracts in bytecode."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import aiohttp
 from free_ports import free_ports
@@ -16,8 +14,6 @@ from requirements import program
 from coterie import App
 from coterie.ledger.ethereum import Ethereum
 from coterie.ledger.ethereum.sending import _accounts
-
-T = TypeVar("T")
 
 CHAIN_ID = 31337
 FINAL = 4
@@ -66,7 +62,7 @@ class Anvil:
         await self.ask("eth_sendTransaction", call)
         await self.mine()
 
-    async def mining(self, waiting: Awaitable[T]) -> T:
+    async def mining[T](self, waiting: Awaitable[T]) -> T:
         """Mine until `waiting` has ended, and return its result."""
         task = asyncio.ensure_future(waiting)
         try:

@@ -1,7 +1,5 @@
 """The events of a contract on a real anvil, as a topic."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

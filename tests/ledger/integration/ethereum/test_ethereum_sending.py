@@ -1,7 +1,5 @@
 """Transactions on a real anvil. The oracle is the chain: balances, nonces and what its blocks hold."""
 
-from __future__ import annotations
-
 import asyncio
 from hashlib import sha256
 

@@ -1,7 +1,5 @@
 """A provider before anvil that fails in many ways, and whose URL is a secret."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import traceback

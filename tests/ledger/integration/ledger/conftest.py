@@ -1,7 +1,5 @@
 """Processes that end with their test."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """The programs in Go that judge a ledger, and a node for them to judge."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

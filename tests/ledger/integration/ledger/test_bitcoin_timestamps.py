@@ -1,7 +1,5 @@
 """examples/timestamps.py, with btcd in regtest and a calendar that commits in a real transaction."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import AsyncIterator
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """Go's `sumdb` and torchwood accept what a ledger makes, and refuse the same proofs as `verify_receipt`."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from base64 import b64decode, b64encode

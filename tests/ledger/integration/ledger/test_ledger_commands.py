@@ -1,7 +1,5 @@
 """A ledger on SQLite as an operator and an auditor meet it: on the command line, and over HTTP."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import runpy

@@ -1,7 +1,5 @@
 """Three real witnesses cosign a ledger, and refuse it after a restore from a backup."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """A shop with a ledger, RFC 6962 as its text defines it, and a witness that shares no code with Coterie."""
 
-from __future__ import annotations
-
 import asyncio
 from base64 import b64decode, b64encode
 from collections.abc import AsyncIterator, Sequence

@@ -1,7 +1,5 @@
 """Each event is in the tree once and has a receipt, and each change of the stored ledger shows."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from contextlib import nullcontext, suppress
@@ -272,7 +270,7 @@ async def test_a_restore_stops_the_sealing_until_there_is_a_new_origin(
                 await cluster.stop(0)
             later = {each.key for each in await entries(cluster.store, it.app) if "/map/" in each.key}
             await cluster.store.commit(
-                Commit(tuple(map(Put, backup, backup.values())), (*later - {*backup},))
+                Commit(tuple(map(Put, backup, backup.values(), strict=True)), (*later - {*backup},))
             )
             if witnesses:
                 await cluster.add()

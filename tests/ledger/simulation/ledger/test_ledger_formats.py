@@ -1,7 +1,5 @@
 """Trees, proofs and policies, against the definitions in their specifications."""
 
-from __future__ import annotations
-
 from functools import cache
 from hashlib import sha256
 

@@ -1,7 +1,5 @@
 """Mistakes that show without a chain."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import traceback

@@ -1,7 +1,5 @@
 """A gateway that listens on loopback, and clients of it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """A program with services of every kind, and a node that runs them in this process."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import datetime as dt

@@ -1,7 +1,5 @@
 """A port that is about to close begins no connection that it would have to reset."""
 
-from __future__ import annotations
-
 import socket
 import sys
 

@@ -1,7 +1,5 @@
 """Who may call."""
 
-from __future__ import annotations
-
 import httpx
 import pytest
 from ops.http.server.gateway_sample import Sample, Serve

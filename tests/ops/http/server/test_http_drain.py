@@ -1,7 +1,5 @@
 """Stopping: what was accepted is finished, unless there is a hurry."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import socket

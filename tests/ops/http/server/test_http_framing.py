@@ -1,7 +1,5 @@
 """One request is one request: tricks that make proxies and servers disagree about where it ends."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable

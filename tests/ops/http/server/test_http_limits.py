@@ -1,7 +1,5 @@
 """Every bound, met on a raw socket; after each one the server still answers."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """The gateway inside other ASGI apps."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """What the gateway serves besides calls."""
 
-from __future__ import annotations
-
 import re
 
 import httpx

@@ -8,8 +8,6 @@ compared with the library websockets. Nothing may crash, hang or be answered wit
 number, and WebSockets a fortieth. `COTERIE_TEST_SEED` repeats a run.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

@@ -1,7 +1,5 @@
 """The wire is tested on asyncio's own loop and on uvloop: they differ in how they accept and close."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Mapping
 from pathlib import Path

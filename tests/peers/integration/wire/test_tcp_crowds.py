@@ -1,7 +1,5 @@
 """More peers than a listener takes: they are refused, with a reason, and all others live on."""
 
-from __future__ import annotations
-
 import logging
 import sys
 

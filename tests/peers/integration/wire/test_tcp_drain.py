@@ -1,7 +1,5 @@
 """A listener that drains finishes what it accepted, and leaves no caller in doubt about the rest."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

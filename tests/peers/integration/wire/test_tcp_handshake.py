@@ -1,7 +1,5 @@
 """Who may talk: the cluster key, from both ends."""
 
-from __future__ import annotations
-
 import asyncio
 from tempfile import TemporaryDirectory
 from typing import Any

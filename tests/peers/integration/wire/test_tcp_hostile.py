@@ -1,7 +1,5 @@
 """Peers that break the protocol: their own connection ends, with a reason, and all others live on."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import AsyncIterator

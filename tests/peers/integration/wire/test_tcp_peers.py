@@ -1,7 +1,5 @@
 """Peers that stop reading, fall silent or vanish, and listeners that go."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import socket

@@ -1,7 +1,5 @@
 """Where OpenSSL is configured to prefer a slow curve, only resumed sessions use a cheaper one."""
 
-from __future__ import annotations
-
 import os
 import ssl
 import subprocess

@@ -1,7 +1,5 @@
 """Mutual TLS: who is let in, what the others are told, and rotation under load."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import shutil

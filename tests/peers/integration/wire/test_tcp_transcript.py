@@ -4,8 +4,6 @@ A line is `C` or `S` (who sends it: the caller or the server), the bytes in hex,
 The caller's nonce is 00 01 .. 0f and the listener's is 10 11 .. 1f.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from itertools import groupby

@@ -1,7 +1,5 @@
 """Handlers, raw peers that speak the wire's bytes by hand, and certificates."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 import subprocess
@@ -78,7 +76,7 @@ class Answers:
             raise
         return packed(value)
 
-    async def stream(self, request: Request) -> AsyncGenerator[bytes, None]:
+    async def stream(self, request: Request) -> AsyncGenerator[bytes]:
         self.started += 1
         value = msgspec.msgpack.decode(request.body)
         try:

@@ -1,7 +1,5 @@
 """Machines of gossip beside each other, on a network that delays and loses, in virtual time."""
 
-from __future__ import annotations
-
 import heapq
 import random
 from collections import Counter

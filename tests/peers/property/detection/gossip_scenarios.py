@@ -1,7 +1,5 @@
 """What must hold of a crowd of machines."""
 
-from __future__ import annotations
-
 from itertools import islice, permutations
 
 from gossip_network import Network, name

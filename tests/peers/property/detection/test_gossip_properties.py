@@ -1,7 +1,5 @@
 """Gossip among simulated nodes: what converges, how quickly, at what cost, and how seldom it is wrong."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

@@ -1,7 +1,5 @@
 """φ accrual, whatever the heartbeats: it is the paper's formula, it rises in silence, and it forgives."""
 
-from __future__ import annotations
-
 import math
 import statistics
 

@@ -1,7 +1,5 @@
 """The frame splitter under any cut of any stream, and under garbage."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

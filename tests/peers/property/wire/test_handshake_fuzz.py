@@ -4,8 +4,6 @@
 connections cost more, so plain ones get a fiftieth of that number, and those with TLS a five-hundredth.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

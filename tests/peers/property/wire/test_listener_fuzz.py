@@ -1,7 +1,5 @@
 """A live listener under random bytes and mutated messages: a good caller never notices."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator
 from typing import Any
@@ -68,7 +66,7 @@ async def request(request: Request) -> bytes:
     return request.body
 
 
-async def stream(request: Request) -> AsyncGenerator[bytes, None]:
+async def stream(request: Request) -> AsyncGenerator[bytes]:
     while True:
         yield request.body
         if request.target != "echo":
@@ -87,7 +85,7 @@ async def attack(address: tuple[str, int], data: bytes) -> None:
         await writer.drain()
         async with asyncio.timeout(0.01):
             await reader.read()
-    except (ConnectionError, TimeoutError):
+    except ConnectionError, TimeoutError:
         pass
     finally:
         writer.transport.abort()

@@ -1,7 +1,5 @@
 """Real nodes under faults: what is noticed before any lease ends, and what is not forgotten."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Detection among real nodes in universes of faults."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

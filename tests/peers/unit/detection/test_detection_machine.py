@@ -1,7 +1,5 @@
 """One node's part of the protocol, message by message."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

@@ -4,8 +4,6 @@ After a wanted change run this file: `python tests/peers/unit/detection/test_det
 the transcript anew. Read the difference.
 """
 
-from __future__ import annotations
-
 import heapq
 from itertools import count
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Numbers and texts of a peer."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from hypothesis import given

@@ -1,7 +1,5 @@
 """How a listener's end takes what came in one read: in portions, in order, and only while it is read."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import AsyncIterator

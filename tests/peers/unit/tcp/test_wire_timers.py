@@ -1,7 +1,5 @@
 """One timer for many deadlines, on a loop whose clock the test turns."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from math import inf

@@ -1,7 +1,5 @@
 """An app with causal maps, and tools to run it on nodes that are cut apart."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import Any

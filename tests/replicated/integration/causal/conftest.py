@@ -1,7 +1,5 @@
 """Clusters in which a write does not reach every node."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable
 
 import pytest

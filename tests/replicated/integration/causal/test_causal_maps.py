@@ -1,7 +1,5 @@
 """What a token gets from a replica that is behind, and how it recovers from changes that are lost."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import itertools

@@ -1,7 +1,5 @@
 """`compare_tokens` reports an order only if one token covers the other."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass
 from datetime import date
-from typing import Any, TypeVar
+from typing import Any
 
 from payload_codecs import Encrypting
 from replicated_kit import changed
@@ -21,8 +21,6 @@ from coterie.replicated.merged.block import ReplicationBlock
 from coterie.replicated.merged.state.log_state import LogState
 from coterie.services import Policy, client, idempotent, service
 from coterie.testing import Cluster
-
-T = TypeVar("T")
 
 app = App("halls", payload_codec=Encrypting())
 SENSOR = grant(app, Role("sensor", "coterie:edge"), to="service:*")
@@ -147,7 +145,7 @@ class Halls(Cluster):
         edge_of(edge).wake()
 
 
-async def on(node: Node, work: Awaitable[T]) -> T:
+async def on[T](node: Node, work: Awaitable[T]) -> T:
     with Cluster.on(node):
         return await work
 

@@ -1,7 +1,5 @@
 """`coterie maps` and `coterie data` against nodes that are processes."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """What operators see of replicas. Each test counts for itself what the figures must be."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 from collections.abc import AsyncIterator, Awaitable, Callable

@@ -1,7 +1,5 @@
 """Runs histories of replicas, and judges each value by a model that only knows who had seen which edit."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Every type obeys the laws of a semilattice and agrees with its model, also while garbage is collected."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

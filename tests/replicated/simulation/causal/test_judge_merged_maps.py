@@ -1,7 +1,5 @@
 """`coterie sim` judges eventual and causal maps without test code."""
 
-from __future__ import annotations
-
 import sys
 from dataclasses import replace
 from pathlib import Path

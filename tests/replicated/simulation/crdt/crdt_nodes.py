@@ -1,7 +1,5 @@
 """A cluster with one map, whose nodes can have different clocks and versions."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Garbage collection, wrong clocks and changed types, on whole nodes in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random

@@ -1,14 +1,12 @@
 """Nodes with eventual maps on simulated hosts, and a way to run code on each of them."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import inspect
 import signal
 import socket
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from replicated_kit import changed
 
@@ -22,8 +20,6 @@ from coterie.replicated.merged.state.replica import Replica
 from coterie.testing.simulation import World, run
 from coterie.testing.simulation.nodes import DATA, SHORT_LEASE_S, connected, open_ports
 from coterie.testing.simulation.standin import StandIn
-
-T = TypeVar("T")
 
 app = App("shop")
 carts = EventualMap(app, "carts", AddWinsSet[str])
@@ -94,7 +90,7 @@ class Site:
     def up(self, host: str) -> bool:
         return host in self._contexts and bool(self.world.host(host).running)
 
-    def on(self, host: str, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    def on[T](self, host: str, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         with self.world.loop.within(self.world.host(host).running[0].scope):
             return asyncio.create_task(work, context=self._contexts[host].copy())
 

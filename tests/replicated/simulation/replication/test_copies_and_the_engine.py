@@ -1,7 +1,5 @@
 """The engine is the record of copied maps: nodes that stop, keys that expire, and restores."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

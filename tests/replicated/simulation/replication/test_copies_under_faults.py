@@ -6,8 +6,6 @@ that value must be. The n-th addition to a counter adds 3**n: the digits of the 
 `COTERIE_UNIVERSES=10000` runs as many.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

@@ -1,7 +1,5 @@
 """Large maps: on the Store, and on rows that lag, under faults."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import os

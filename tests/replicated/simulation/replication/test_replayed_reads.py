@@ -1,7 +1,5 @@
 """A step that runs again reads from an eventual map what it has read before."""
 
-from __future__ import annotations
-
 from uuid import uuid4
 
 import pytest

@@ -1,7 +1,5 @@
 """Bad input: restored, copied, full and damaged disks, malformed messages, and a power cut at every step."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import Callable

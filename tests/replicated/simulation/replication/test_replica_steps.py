@@ -1,7 +1,5 @@
 """Code that runs again does not repeat its updates, and a transaction cannot make any."""
 
-from __future__ import annotations
-
 import asyncio
 import collections
 import contextvars

@@ -1,7 +1,5 @@
 """Eventual maps on every node: partitions, outages of the engine, durable writes, callers and watches."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from functools import partial

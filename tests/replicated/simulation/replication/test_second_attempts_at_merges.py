@@ -1,7 +1,5 @@
 """What the second attempt of a step finds in an eventual map."""
 
-from __future__ import annotations
-
 import pytest
 from core.effects.test_second_attempts import as_step, failing_once
 from virtual import virtual

@@ -1,7 +1,5 @@
 """What a node had yet to deliver outlives a restore of the engine, counts once, and harms no other change."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """A power cut at every disk operation of garbage collection, and of following a restored engine."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

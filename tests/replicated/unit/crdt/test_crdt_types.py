@@ -1,7 +1,5 @@
 """How the mergeable types treat their users: drafts, errors, elements, sizes, and other versions."""
 
-from __future__ import annotations
-
 import sys
 import tracemalloc
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The parts of replication that do no I/O."""
 
-from __future__ import annotations
-
 import itertools
 import random
 

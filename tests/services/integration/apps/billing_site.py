@@ -1,7 +1,5 @@
 """The app `billing` on real nodes with HTTP gateways, and servers that stand between it and its callers."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections import Counter

@@ -1,7 +1,5 @@
 """A client calls another app over real HTTP. The apps share no engine, key or class."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import traceback

@@ -1,7 +1,5 @@
 """A provider's token appears in no output and in no frame, and its error texts cannot flood a log."""
 
-from __future__ import annotations
-
 import asyncio
 import traceback
 from collections.abc import AsyncIterator, Iterator

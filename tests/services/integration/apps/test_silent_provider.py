@@ -1,7 +1,5 @@
 """No wait is endless when another app goes silent without closing its connections."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import aclosing

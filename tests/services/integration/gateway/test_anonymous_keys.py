@@ -1,7 +1,5 @@
 """An anonymous caller cannot make the gateway store the replies of ordinary methods."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

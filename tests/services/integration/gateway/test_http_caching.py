@@ -1,7 +1,5 @@
 """GET for `@cacheable` methods: what it takes, what it may do, and who may keep its answer."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Calls over real HTTP: the mapping that docs/how-to/services/http.md promises."""
 
-from __future__ import annotations
-
 import logging
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A web program in a test: its endpoints run on the `Cluster`, and errors have their status everywhere."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Streams over real HTTP."""
 
-from __future__ import annotations
-
 import json
 
 import httpx

@@ -1,7 +1,5 @@
 """Runs over HTTP: what a client can do with them, and what it cannot reach."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Starlette's test client has a loop of its own, and still reaches the cluster of the test."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """A task that is started over HTTP behaves like one that is started in any other way."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A node that serves gRPC, and a client that knows it only from `coterie services proto` and protoc."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path

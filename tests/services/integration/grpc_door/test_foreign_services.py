@@ -1,7 +1,5 @@
 """Calls to a gRPC server that knows nothing of Coterie."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Clients that speak HTTP/2 badly, or not to the end, harm nobody else."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from base64 import b64encode

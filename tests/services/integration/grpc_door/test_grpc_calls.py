@@ -1,7 +1,5 @@
 """Calls over gRPC keep the gateway's promises: outcomes, keys, deadlines, streams, limits and access."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterator

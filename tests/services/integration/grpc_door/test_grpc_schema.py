@@ -1,7 +1,5 @@
 """What `coterie services proto` writes is what the server speaks, and no value changes on the way."""
 
-from __future__ import annotations
-
 import enum
 from dataclasses import dataclass, field
 from datetime import UTC, date, datetime

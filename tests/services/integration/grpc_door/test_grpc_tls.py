@@ -1,7 +1,5 @@
 """gRPC has the gateway's certificates, and the app's rules apply to its callers."""
 
-from __future__ import annotations
-
 import shutil
 import time
 from pathlib import Path

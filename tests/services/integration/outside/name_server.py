@@ -1,7 +1,5 @@
 """Stands in for the DNS of Kubernetes or Compose, where a name has the address of every replica."""
 
-from __future__ import annotations
-
 import socket
 import struct
 from socketserver import BaseRequestHandler, UDPServer

@@ -1,7 +1,5 @@
 """Nodes in processes of their own, and the foreign programs that stand in front of them."""
 
-from __future__ import annotations
-
 import re
 import socket
 import subprocess

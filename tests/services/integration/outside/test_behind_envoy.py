@@ -1,7 +1,5 @@
 """A real Envoy as in deploy/, which finds the nodes by DNS. Clients never retry."""
 
-from __future__ import annotations
-
 import signal
 import threading
 from collections import Counter

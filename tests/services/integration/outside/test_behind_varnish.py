@@ -1,7 +1,5 @@
 """`@cacheable` methods behind a real Varnish with deploy/proxies/varnish.vcl."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, field

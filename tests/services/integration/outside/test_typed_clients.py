@@ -3,8 +3,6 @@
 They and grpcurl also call three nodes through Envoy, while one of the nodes dies.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

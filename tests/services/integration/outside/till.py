@@ -3,8 +3,6 @@
 The clients of docs/how-to/services/clients.md can call it too.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """A caller that hosts nothing, beside the nodes of a cluster in this process: all its calls use the wire."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Sequence

@@ -1,7 +1,5 @@
 """A node takes on as much as the code says, of a service and of each method."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

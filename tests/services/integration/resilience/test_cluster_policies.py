@@ -1,7 +1,5 @@
 """Policies at work between the nodes of a cluster: fail-over, repeats, breakers, deadlines."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """One effect and the first reply for all calls with one key, whoever makes them and wherever they go."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """What an error that a method lets through says of the whole call."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

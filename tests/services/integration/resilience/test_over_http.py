@@ -1,7 +1,5 @@
 """What a client without Coterie sees: 429 and 503 with Retry-After, Idempotency-Key, Coterie-Timeout."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator

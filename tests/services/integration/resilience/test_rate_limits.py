@@ -1,7 +1,5 @@
 """Rate limits of the whole cluster: by key, in batches, open or closed when the Store is away."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import Counter

@@ -1,7 +1,5 @@
 """A node takes no more than it can do, turns the rest away before it begins, and the callers go elsewhere."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """Which node takes a call: the one that the balancer chooses, and none that is about to leave."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator

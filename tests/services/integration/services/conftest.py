@@ -1,7 +1,5 @@
 """Every test of services runs in each place."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Mapping
 

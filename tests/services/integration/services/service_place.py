@@ -1,11 +1,9 @@
 """The same services in three places: on the caller's own node, behind the memory wire, and behind TCP."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec.structs import replace
 from safeguards.wrapping import Altered
@@ -26,8 +24,6 @@ __all__ = ["PLACES", "Place", "eventually", "open_place"]
 
 PLACES = ("here", "memory", "tcp")
 CALLER = "caller"
-
-S = TypeVar("S")
 
 
 class Place:
@@ -72,7 +68,7 @@ class Place:
             for cls in classes:
                 app.error(cls)
 
-    async def serve(self, instance: S, *, node: str = "callee") -> S:
+    async def serve[S](self, instance: S, *, node: str = "callee") -> S:
         """Start a node that hosts a service, and return a client of it."""
         if self.kind != "here":
             await self.host(instance, node=node)
@@ -90,7 +86,7 @@ class Place:
         if self._clients:
             await eventually(lambda: node in self._offering(type(instance)))
 
-    async def client(self, cls: type[S]) -> S:
+    async def client[S](self, cls: type[S]) -> S:
         """Return a client of a service that other nodes host, or will."""
         if cls not in self._clients:
             await self._stop_caller()
@@ -99,7 +95,7 @@ class Place:
         client: S = self._clients[cls]
         return client
 
-    async def client_for(self, node: str, cls: type[S]) -> S:
+    async def client_for[S](self, node: str, cls: type[S]) -> S:
         """Return a client for the code of a node that `serve` will start."""
         if self.kind == "here":
             await self._stop_caller()
@@ -184,7 +180,7 @@ class Place:
         return Ports(clock=self._clock, entropy=self._entropy, store=store, log=log, wire=wire, engines=())
 
 
-def _class_that_makes(instance: S) -> type[S]:
+def _class_that_makes[S](instance: S) -> type[S]:
     """Return a service like that of `instance`, of which a node makes just this one: the test can see it."""
     cls = type(instance)
     return type(cls.__name__, (cls,), {"__new__": lambda _: instance, "__module__": cls.__module__})

@@ -1,7 +1,5 @@
 """Deadlines and cancellation travel with calls, down the chain of services."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from typing import Any

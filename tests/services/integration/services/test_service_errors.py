@@ -1,7 +1,5 @@
 """What a caller learns when a method fails, or does not exist."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Which node a call goes to, and when it goes to another: only if it certainly reached no handler."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import AsyncGenerator, AsyncIterator
@@ -195,7 +193,7 @@ class Refusing:
         self.asked += 1
         raise self.failure
 
-    async def _stream(self, request: Request) -> AsyncGenerator[bytes, None]:
+    async def _stream(self, request: Request) -> AsyncGenerator[bytes]:
         self.asked += 1
         raise self.failure
         yield b""
@@ -223,7 +221,7 @@ async def test_a_call_with_a_malformed_reply_is_not_retried(far: Place) -> None:
         asked += 1
         return msgspec.msgpack.encode({"no": "text"})
 
-    async def stream(request: Request) -> AsyncGenerator[bytes, None]:
+    async def stream(request: Request) -> AsyncGenerator[bytes]:
         yield msgspec.msgpack.encode(3)
 
     client: Any = await far.client(Where)

@@ -1,7 +1,5 @@
 """Quorum calls: the first answer that enough nodes give, and what is said when there is none."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from typing import Any

@@ -1,7 +1,5 @@
 """Async generators as streamed results: whole, closed early, failing midway, slow to be read."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import aclosing

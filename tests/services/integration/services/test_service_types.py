@@ -1,7 +1,5 @@
 """Values of each type, as an argument and as a result, arrive as what they were."""
 
-from __future__ import annotations
-
 import asyncio
 import enum
 import functools
@@ -9,7 +7,7 @@ from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
 from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
-from typing import Annotated, Any, Generic, Literal, NamedTuple, Optional, TypedDict, TypeVar
+from typing import Annotated, Any, Literal, NamedTuple, Optional, TypedDict
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
@@ -285,10 +283,7 @@ class Cached:
         return self if instance is None else functools.partial(self.function, instance)
 
 
-T = TypeVar("T")
-
-
-class Repository(Generic[T]):
+class Repository[T]:
     async def kind(self, item: T, others: list[T] | None = None) -> str:
         return f"{type(item).__name__} {others}"
 

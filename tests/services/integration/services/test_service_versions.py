@@ -1,7 +1,5 @@
 """While a program is upgraded, callers and nodes of two versions meet."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import AsyncIterator
 from dataclasses import dataclass

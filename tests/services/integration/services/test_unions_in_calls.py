@@ -1,7 +1,5 @@
 """The members of a union arrive at a service as they were sent."""
 
-from __future__ import annotations
-
 import httpx
 import pytest
 from core.tasks.test_task_values import VALUES, Approve, Reject, Value, check_same

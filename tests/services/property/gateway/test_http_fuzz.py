@@ -1,7 +1,5 @@
 """Generated requests: whatever comes, the answer is one that the description promises, and no 500."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

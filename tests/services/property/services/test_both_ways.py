@@ -1,7 +1,5 @@
 """A call in process and the same call over a wire do the same, for any signature and any values."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import sys
@@ -10,7 +8,7 @@ from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from enum import Enum
 from pathlib import Path
-from typing import Any, Generic, NamedTuple, Optional, TypeVar
+from typing import Any, NamedTuple, Optional
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
@@ -34,16 +32,13 @@ class Colour(Enum):
     BLUE = "blue"
 
 
-T = TypeVar("T")
-
-
 @dataclasses.dataclass(frozen=True)
-class Box(Generic[T]):
+class Box[T]:
     inside: T
 
 
 @dataclasses.dataclass(frozen=True)
-class Labelled(Box[T]):
+class Labelled[T](Box[T]):
     """A subclass, of which callers may not send one in the place of a `Box`."""
 
     label: str = ""

@@ -1,7 +1,5 @@
 """HTTP to a node of a `Cluster`, without sockets."""
 
-from __future__ import annotations
-
 import httpx
 
 from coterie._core.node import Node

@@ -1,7 +1,5 @@
 """Callers avoid a node that is gone, long before its lease ends."""
 
-from __future__ import annotations
-
 import asyncio
 
 from peers.simulation.detection.detection_scenarios import calling, cluster

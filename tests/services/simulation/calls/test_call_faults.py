@@ -1,7 +1,5 @@
 """An idempotent call has one effect and one reply, whatever happens to any of its commits."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Calls in steps that people write without having read the rules."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from uuid import uuid4

@@ -1,7 +1,5 @@
 """Idempotent calls that fail do not harm the others."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

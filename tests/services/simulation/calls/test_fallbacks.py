@@ -1,7 +1,5 @@
 """A fallback answers for a service that is away, and never hides a call that may have had its effect."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any

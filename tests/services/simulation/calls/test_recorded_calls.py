@@ -1,7 +1,5 @@
 """What a replay gets from streams, quorums, rate limits and configurations."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable
 

@@ -1,7 +1,5 @@
 """Calls within a step that runs again."""
 
-from __future__ import annotations
-
 import pytest
 from core.effects.test_rules import Twice
 from virtual import FaultyCluster, entries, virtual

@@ -1,7 +1,5 @@
 """A reply has every field for which the OpenAPI document names a default."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import AsyncIterator
 from dataclasses import dataclass

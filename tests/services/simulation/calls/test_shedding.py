@@ -1,7 +1,5 @@
 """With no settings, a node refuses what it cannot answer in time, and nothing else."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections import Counter

@@ -1,7 +1,5 @@
 """A status after which a proxy repeats a request, and `Retry-After`, mean that the call has had no effect."""
 
-from __future__ import annotations
-
 import asyncio
 import enum
 import json

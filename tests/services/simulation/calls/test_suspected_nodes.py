@@ -1,7 +1,5 @@
 """Calls and the failure detector in universes of faults."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Nodes of one app in the simulator, on an engine's stand-in."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable
 
 from coterie import App

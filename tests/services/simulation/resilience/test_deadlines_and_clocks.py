@@ -1,7 +1,5 @@
 """Deadlines travel as time that is left: clocks that disagree, drift or jump do not move them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """A rate limit of the whole cluster holds while nodes die, are cut off, pause, and lose their engine."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter

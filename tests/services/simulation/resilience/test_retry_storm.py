@@ -1,7 +1,5 @@
 """A retry storm that feeds itself happens without the bounds of policies, and does not with them."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator, Mapping
 from importlib.util import module_from_spec, spec_from_file_location

@@ -1,7 +1,5 @@
 """One slow node of five costs next to nothing: calls go where they are answered soon."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter

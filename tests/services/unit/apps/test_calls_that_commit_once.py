@@ -1,7 +1,5 @@
 """A call from a task, a step or a handler commits the transactions of another app once."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """An unreadable result, a refused credential or a wrong address parks work, and never fails or undoes it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """A workflow of another app is started once, and its result, failure and cancellation cross the boundary."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """`coterie services call` in this process, without a node."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

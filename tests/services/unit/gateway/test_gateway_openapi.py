@@ -1,11 +1,9 @@
 """Schemas of types that are hard to name."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Mapping
 from types import SimpleNamespace
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import pydantic
 import pytest
@@ -17,8 +15,6 @@ from coterie.services.http.openapi import openapi
 from coterie.services.spec import describe
 
 pytestmark = pytest.mark.ci
-
-T = TypeVar("T")
 
 
 @dataclasses.dataclass
@@ -33,7 +29,7 @@ class Tree:
 
 
 @dataclasses.dataclass
-class Box(Generic[T]):
+class Box[T]:
     item: T
 
 

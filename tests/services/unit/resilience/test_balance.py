@@ -1,7 +1,5 @@
 """Balancers: fair, warm starts, keys that stay; queues under load."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """The breaker: a golden transcript, what it promises for any calls, and windows against a plain list."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

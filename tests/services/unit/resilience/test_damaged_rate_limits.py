@@ -1,7 +1,5 @@
 """The record of a rate limit was written by somebody else."""
 
-from __future__ import annotations
-
 import pytest
 
 from coterie import App

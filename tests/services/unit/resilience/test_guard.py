@@ -1,7 +1,5 @@
 """Guards and limiters: retries in time, breakers, limits, deadlines, cancellation. Time is the loop's own."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

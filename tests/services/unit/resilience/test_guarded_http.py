@@ -1,7 +1,5 @@
 """A guard understands the errors of HTTP libraries."""
 
-from __future__ import annotations
-
 import asyncio
 import urllib.error
 from collections.abc import Callable

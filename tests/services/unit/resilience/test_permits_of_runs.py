@@ -1,7 +1,5 @@
 """Each attempt takes a permit of its own from a rate limit. A task or a step waits for it."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import pairwise
 

@@ -1,7 +1,5 @@
 """Retries, their pauses and their budget; rates; latency."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

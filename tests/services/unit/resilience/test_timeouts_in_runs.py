@@ -1,7 +1,5 @@
 """A call has the timeout that the user wrote, and a call that times out uses up an attempt."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any

@@ -3,8 +3,6 @@
 Each line is a time, what happens, and after `->` what the machine says.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """The start of a run is an effect of the call that makes it."""
 
-from __future__ import annotations
-
 import pytest
 from virtual import on_cluster
 

@@ -1,7 +1,5 @@
 """An async endpoint can set a key, a deadline or a principal before it has used any handle."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextvars import Context

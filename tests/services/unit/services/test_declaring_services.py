@@ -1,7 +1,5 @@
 """Which services a program may declare."""
 
-from __future__ import annotations
-
 import abc
 
 import pytest

@@ -1,7 +1,5 @@
 """Which members take calls to a service."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

@@ -1,7 +1,5 @@
 """The instances of a service."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 

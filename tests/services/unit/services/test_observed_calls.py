@@ -1,7 +1,5 @@
 """Observers see calls, and can refuse them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from typing import Any

@@ -1,7 +1,5 @@
 """How limits are declared, and which declarations are refused."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 
 import pytest

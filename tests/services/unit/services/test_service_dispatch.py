@@ -1,7 +1,5 @@
 """What the answering side counts of the calls that came over HTTP."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from typing import Any

@@ -1,7 +1,5 @@
 """Which policy applies to a method."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

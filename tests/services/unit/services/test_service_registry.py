@@ -1,7 +1,5 @@
 """Errors to failures and back: types, arguments, attributes, and what cannot be sent."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

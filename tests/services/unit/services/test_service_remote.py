@@ -1,7 +1,5 @@
 """An endpoint that was chosen and not called after all is left for the next call."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any, cast
 

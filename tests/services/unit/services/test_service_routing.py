@@ -1,7 +1,5 @@
 """The router: whatever it is told, it chooses among what it may, and avoids endpoints that fail."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Any
 

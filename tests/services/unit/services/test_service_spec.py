@@ -1,11 +1,9 @@
 """What a service may declare, and what its author is told when it may not."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
 from dataclasses import dataclass
-from typing import Annotated, Any, Generic, TypeVar
+from typing import Annotated, Any
 
 import msgspec
 import pydantic
@@ -16,8 +14,6 @@ from coterie.errors import InvalidArgument, InvalidConfiguration, NotFound
 from coterie.services.spec import describe
 
 pytestmark = pytest.mark.ci
-
-T = TypeVar("T")
 
 
 @dataclass
@@ -40,7 +36,7 @@ class Good:
     async def stream(self, count: int) -> AsyncIterator[Item]:
         yield Item("", [])
 
-    async def generator(self) -> AsyncGenerator[int, None]:
+    async def generator(self) -> AsyncGenerator[int]:
         yield 1
 
     async def _private(self, anything: object) -> object:
@@ -178,7 +174,7 @@ class Hidden:
     f = functools.partialmethod(g, x=1)
 
 
-class AnyType(Generic[T]):
+class AnyType[T]:
     async def f(self, x: list[T]) -> int:
         return 1
 

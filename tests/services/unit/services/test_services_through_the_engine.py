@@ -1,7 +1,5 @@
 """A process that cannot connect to any node calls its app's services through the engine."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

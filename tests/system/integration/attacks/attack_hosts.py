@@ -1,7 +1,5 @@
 """Hosts in network namespaces that run the real command line, and an attacker's host among them."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

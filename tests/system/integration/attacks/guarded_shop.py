@@ -1,7 +1,5 @@
 """An app with rules, and a node that serves it over HTTP: the victim of the attacks on the gateway."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import AsyncIterator

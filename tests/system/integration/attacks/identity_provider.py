@@ -1,7 +1,5 @@
 """An OpenID Connect issuer, and forgeries of its tokens."""
 
-from __future__ import annotations
-
 import hmac
 import json
 import time

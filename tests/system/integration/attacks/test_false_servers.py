@@ -1,7 +1,5 @@
 """Somebody on the path poses as a server that a node reaches by TLS, and waits for its password."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 import subprocess

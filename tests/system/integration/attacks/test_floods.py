@@ -1,7 +1,5 @@
 """10,000 connections without a word, from more addresses than the limit for each host can stop."""
 
-from __future__ import annotations
-
 import asyncio
 import resource
 from contextlib import ExitStack, suppress

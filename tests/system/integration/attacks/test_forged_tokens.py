@@ -1,7 +1,5 @@
 """The attacker forges tokens, API keys and client certificates, or reuses withdrawn ones."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import shutil

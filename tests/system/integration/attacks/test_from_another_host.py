@@ -3,8 +3,6 @@
 The other files of this folder try more variants on loopback.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 import time

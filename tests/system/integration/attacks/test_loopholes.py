@@ -1,7 +1,5 @@
 """The attacker forges nothing, but looks for a path on which a rule is not checked."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, aclosing

@@ -1,7 +1,5 @@
 """An attacker between two hosts reads, changes, repeats, drops and relays what they send."""
 
-from __future__ import annotations
-
 import shutil
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """Another team's app has a certificate of the same CA, and tries to use it on the wire between nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """The attacker runs a web page in the browser of a user who is logged in."""
 
-from __future__ import annotations
-
 import asyncio
 
 import httpx

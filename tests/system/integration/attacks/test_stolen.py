@@ -1,7 +1,5 @@
 """An attacker with a node's files."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

@@ -1,7 +1,5 @@
 """A caller without credentials sends data that is costly to read, and looks for secrets in errors."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

@@ -1,7 +1,5 @@
 """A cluster within the test's process: routing, death of a node, draining, guarantees."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from functools import partial

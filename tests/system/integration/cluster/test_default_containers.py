@@ -1,7 +1,5 @@
 """Nodes that keep their default addresses in separate containers, and so cannot connect to each other."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

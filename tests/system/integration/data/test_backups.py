@@ -1,7 +1,5 @@
 """The backups of docs/how-to/deployment/backups.md, taken under load, and restored on a new server."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import itertools

@@ -1,7 +1,5 @@
 """`coterie data copy` moves a stopped app to another engine. Data in another format is refused."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """A watch that begins with very many entries leaves other tasks their turn."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import aclosing
 from itertools import pairwise

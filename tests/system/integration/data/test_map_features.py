@@ -1,7 +1,5 @@
 """Expiry and batches on every engine, with data that was moved there."""
 
-from __future__ import annotations
-
 from contextlib import AsyncExitStack, aclosing
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A server has older data than before, or none, while clients run: they serve what it has now."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from collections.abc import AsyncIterator, Awaitable, Callable

@@ -1,7 +1,5 @@
 """Nodes of an app whose leases last for minutes: what is noticed within a test was noticed by gossip."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager

@@ -1,7 +1,5 @@
 """Detection between nodes, on memory and on TCP: a silent node is called last, whatever its lease."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """A program with known numbers of each kind of work."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress

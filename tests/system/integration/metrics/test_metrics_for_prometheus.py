@@ -1,7 +1,5 @@
 """`/metrics`, the alert rules and the dashboards, checked by promtool and against a real node."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

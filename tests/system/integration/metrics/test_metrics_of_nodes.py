@@ -1,7 +1,5 @@
 """Real nodes count what they did, and the console's queries return it."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """An undeclared exception leaves one line with its traceback, on the node where it happened."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterator

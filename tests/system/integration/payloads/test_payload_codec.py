@@ -1,7 +1,5 @@
 """`App(payload_codec=...)`: no stored byte shows a payload, and the program works as it does without."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Processes for each test, and two nodes that tests share which do not end them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Clients that call a node over HTTP until it is gone, and know exactly how far each request got."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from typing import Any
@@ -64,7 +62,7 @@ class Buyer:
             answer = (await reader.readuntil(b"\r\n\r\n")).decode().lower()
             fields = dict(line.split(": ", 1) for line in answer.split("\r\n")[1:] if line)
             await reader.readexactly(int(fields["content-length"]))
-        except (asyncio.IncompleteReadError, ConnectionError):
+        except asyncio.IncompleteReadError, ConnectionError:
             return 0, True
         status = int(answer.split(" ", 2)[1])
         if status == 503:

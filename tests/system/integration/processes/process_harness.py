@@ -1,7 +1,5 @@
 """Real `coterie` processes, with bounds on every wait."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

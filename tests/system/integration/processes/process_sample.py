@@ -1,7 +1,5 @@
 """The program that the tests of processes run: each call leaves a trace in a file before it answers."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import AsyncIterator

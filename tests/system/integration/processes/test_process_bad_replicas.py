@@ -1,7 +1,5 @@
 """Bad input for eventual maps, in real processes. Nothing harmful spreads, and each case has a way back."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections.abc import Callable, Iterator

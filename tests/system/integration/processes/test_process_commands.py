@@ -1,7 +1,5 @@
 """Commands against nodes that run."""
 
-from __future__ import annotations
-
 import json
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """The files in deploy/, checked with the programs and schemas that they are written for."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

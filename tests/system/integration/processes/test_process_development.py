@@ -1,7 +1,5 @@
 """Commands inside ordinary programs: forks, missing extras, edited files, Django, and killed parents."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Every `$ coterie` line of these pages does what they say."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

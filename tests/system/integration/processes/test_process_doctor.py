@@ -1,7 +1,5 @@
 """Real engines that are full or away: the doctor says so, and the commands still find the nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from contextlib import suppress

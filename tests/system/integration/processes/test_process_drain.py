@@ -1,7 +1,5 @@
 """Signals: what a node accepted is finished, what it did not accept never happened."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import signal

@@ -1,7 +1,5 @@
 """`coterie up` runs its nodes on real engines, which the lab has started."""
 
-from __future__ import annotations
-
 import signal
 import time
 from collections.abc import Callable

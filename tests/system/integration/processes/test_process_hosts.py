@@ -1,7 +1,5 @@
 """Nodes on hosts of their own, which are network namespaces. They share the Store through the file system."""
 
-from __future__ import annotations
-
 import json
 import signal
 import subprocess

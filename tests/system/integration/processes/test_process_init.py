@@ -1,7 +1,5 @@
 """`coterie init`: what it advises works, and it replaces nothing."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Callable

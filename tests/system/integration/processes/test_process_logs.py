@@ -1,7 +1,5 @@
 """Logs, `coterie logs errors`, `coterie logs level` and `coterie doctor` with real processes and pipes."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """`app.asgi()` in somebody else's server, and `app.connect()` from a script, beside real nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import subprocess

@@ -4,8 +4,6 @@ Three nodes, Redis and the clients each have a network namespace. `COTERIE_LAB_R
 and `COTERIE_TEST_SEED` repeats its choices. Add `-s` to see the counts.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import random

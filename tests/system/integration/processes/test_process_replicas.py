@@ -1,7 +1,5 @@
 """Eventual maps in real processes: `kill -9`, new disks, and a restart while the engine is down."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 A command must print the lines that the page shows, in their order. `...` stands for any text.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

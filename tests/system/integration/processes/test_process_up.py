@@ -1,7 +1,5 @@
 """`coterie up`: what it tells, what it starts again, what it gives up, and that it leaves nothing behind."""
 
-from __future__ import annotations
-
 import json
 import os
 import pty

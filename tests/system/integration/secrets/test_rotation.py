@@ -1,7 +1,5 @@
 """Each line of a cluster key or an HTTP token is accepted, so both rotate with rolling restarts."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """Methods, handlers and actors that use threads."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections import Counter

@@ -1,7 +1,5 @@
 """Synchronous code can use the handles of extensions."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import AsyncIterator, Callable
 from concurrent.futures import ThreadPoolExecutor

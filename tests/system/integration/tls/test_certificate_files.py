@@ -1,7 +1,5 @@
 """What a node says about its certificate."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import time

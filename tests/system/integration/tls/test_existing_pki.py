@@ -1,7 +1,5 @@
 """A company's PKI, made by the openssl command: an offline root, and an intermediate for each site."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 from contextlib import AsyncExitStack

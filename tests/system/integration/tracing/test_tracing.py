@@ -1,7 +1,5 @@
 """Coterie's spans arrive at the OpenTelemetry SDK as one trace, and the context travels without the SDK."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import subprocess

@@ -4,8 +4,6 @@ A trial passes *points*: in its code, and at each read, commit and message that 
 expensive, so a trial that is due for one stands still, and one death of its node serves all that wait.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections import Counter
@@ -14,7 +12,7 @@ from contextlib import suppress
 from contextvars import Context, ContextVar, copy_context
 from functools import partial
 from random import Random
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from coterie import App, CoterieError
 from coterie._core.node import Node
@@ -23,8 +21,6 @@ from coterie._core.ports.wire import Failure
 from coterie.errors import Outcome, Unavailable
 from coterie.testing import Cluster
 from coterie.testing.memory.network import MemoryNetwork
-
-T = TypeVar("T")
 
 FAULTS = {
     "code": ("crash", "stall", "error", "outage"),
@@ -191,7 +187,7 @@ class TrialCluster(Cluster):
                 self._missing.append(killed.app)
                 await self.add()
 
-    async def disturb(self, fault: str, trial: Trial, node: str, apply: Callable[[], Awaitable[T]]) -> T:
+    async def disturb[T](self, fault: str, trial: Trial, node: str, apply: Callable[[], Awaitable[T]]) -> T:
         """Let a commit or a message go wrong."""
         if fault == "refused":
             raise Unavailable("refused", outcome=Outcome.NOT_APPLIED)
@@ -237,7 +233,7 @@ class _Store:
         await self._cluster.reach("lease", None, self._node)
         await self._store.revoke(lease)
 
-    async def _make(self, point: str, keys: str, apply: Callable[[], Awaitable[T]]) -> T:
+    async def _make[T](self, point: str, keys: str, apply: Callable[[], Awaitable[T]]) -> T:
         cluster = self._cluster
         trial = cluster.trial_of(keys)
         if trial is not None:

@@ -1,7 +1,5 @@
 """Runs a program on real handles."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Mapping

@@ -3,13 +3,11 @@
 A kind declares what it needs on a stage, and returns what runs one trial from outside the cluster.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import aclosing, suppress
 from functools import partial
-from typing import Any, NamedTuple, TypeAlias, TypeVar
+from typing import Any, NamedTuple
 
 from msgspec import Struct
 
@@ -25,8 +23,6 @@ from .faults import TRIAL, Trial
 from .interpreter import Declined, Stage
 from .oracle import DECLINED
 
-T = TypeVar("T")
-
 
 class Ending(NamedTuple):
     """The result of an execution, or the error for which it has stopped."""
@@ -35,10 +31,10 @@ class Ending(NamedTuple):
     error: str = ""
 
 
-Runner: TypeAlias = Callable[[Trial, Runtime], Awaitable[Ending]]
+type Runner = Callable[[Trial, Runtime], Awaitable[Ending]]
 
 
-async def persist(call: Callable[[], Awaitable[T]], key: str) -> T:
+async def persist[T](call: Callable[[], Awaitable[T]], key: str) -> T:
     """Repeat a call with one key for as long as the answer is an outage, as a good client does."""
     async for _ in _polls():
         with idempotency_key(key), suppress(Unavailable, DeadlineExceeded, Overloaded):
@@ -46,7 +42,7 @@ async def persist(call: Callable[[], Awaitable[T]], key: str) -> T:
     raise AssertionError
 
 
-async def events_of(topic: Topic[T]) -> list[Event[T]]:
+async def events_of[T](topic: Topic[T]) -> list[Event[T]]:
     """Return all that a topic has now."""
     found = []
     with suppress(TimeoutError):

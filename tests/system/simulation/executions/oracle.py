@@ -3,8 +3,6 @@
 It tries every order of the operations of the program's branches and of the other writer's steps.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import lru_cache
 from typing import NamedTuple

@@ -4,12 +4,9 @@ A program has one variable, `x`. Most operations set it or depend on it, so what
 shows in what it writes. Each branch of a `gather` has its own copy.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from random import Random
 from textwrap import indent
-from typing import TypeAlias
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -50,7 +47,7 @@ class Statement(Struct, frozen=True, cache_hash=True):
     """Every field that is a tuple is a `Block`."""
 
 
-Block: TypeAlias = tuple[Statement, ...]
+type Block = tuple[Statement, ...]
 
 
 class Do(Statement, frozen=True):

@@ -7,8 +7,6 @@ A seed chooses a program, a kind of execution, and a layout of nodes. The progra
 its points. Then it runs once for each fault at each of them, and every other time meets two more faults.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import logging

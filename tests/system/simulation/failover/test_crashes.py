@@ -1,7 +1,5 @@
 """What callers notice when a node crashes or freezes, with a long lease. All times are virtual."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections import Counter

@@ -1,7 +1,5 @@
 """A node keeps coming and going: nothing is lost, the load stays bounded, and the doctor says why."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable

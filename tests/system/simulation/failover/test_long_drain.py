@@ -1,7 +1,5 @@
 """A node that takes long to stop holds up nothing else, and its last task can still use everything."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """A run does not wait for the next poll if its node has claimed it, and the engine's answer was lost."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """Ordinary code as a call, a message and a handler. The imported tests run again with the `host` below."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

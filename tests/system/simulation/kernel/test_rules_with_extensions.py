@@ -1,7 +1,5 @@
 """The rules of `docs/contributing/internals.md` also hold for the handles of extensions."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Awaitable, Callable
 

@@ -1,7 +1,5 @@
 """What a second attempt finds if it uses several extensions."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from types import SimpleNamespace

@@ -3,8 +3,6 @@
 Each scenario returns the number of commits. With the seed 0, nobody dies.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress

@@ -1,10 +1,8 @@
 """Values that are of their type and still do harm are refused; harmless ones that look odd are not."""
 
-from __future__ import annotations
-
 import sys
 from dataclasses import dataclass
-from typing import Any, Generic, TypeVar
+from typing import Any
 from uuid import UUID
 
 import msgspec
@@ -20,12 +18,11 @@ from coterie.testing import Cluster
 
 pytestmark = pytest.mark.ci
 
-T = TypeVar("T")
 COLLIDING = [str(UUID(int=1 + number * sys.hash_info.modulus)) for number in range(100)]
 
 
 @dataclass
-class Selection(Generic[T]):
+class Selection[T]:
     ids: set[T]
 
 

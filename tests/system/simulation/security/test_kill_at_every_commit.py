@@ -1,7 +1,5 @@
 """Calls from other apps survive a loss of power at each of their commits."""
 
-from __future__ import annotations
-
 import sys
 from contextlib import closing
 from pathlib import Path

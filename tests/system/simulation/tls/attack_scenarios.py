@@ -3,8 +3,6 @@
 The oracle compares what honest hosts sent and heard, what the nodes executed, and what the attacker saw.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

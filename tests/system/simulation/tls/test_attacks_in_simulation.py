@@ -1,7 +1,5 @@
 """The attacks of the threat model against a simulated cluster whose certificates rotate."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Certificates and roots rotate among real nodes, in universes of faults."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

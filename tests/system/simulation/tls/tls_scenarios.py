@@ -1,7 +1,5 @@
 """Real nodes with real TLS, whose certificates last two minutes, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import socket

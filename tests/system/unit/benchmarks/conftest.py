@@ -1,7 +1,5 @@
 """The benchmarks are no part of the installed package: their folder's parent is put on the path."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

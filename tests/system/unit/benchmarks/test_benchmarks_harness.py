@@ -1,7 +1,5 @@
 """What the benchmarks' numbers mean: turns, medians, ratios of pairs, goals. And that they still run."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

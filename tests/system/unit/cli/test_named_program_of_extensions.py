@@ -1,7 +1,5 @@
 """The commands of extensions also act on the program that was named once."""
 
-from __future__ import annotations
-
 import pytest
 from ops.cli.test_named_program import Run, nothing_is_loaded, run  # noqa: F401
 

@@ -1,7 +1,5 @@
 """The settings of Coterie's own extensions can be given wherever those of the core can."""
 
-from __future__ import annotations
-
 from dataclasses import asdict
 from pathlib import Path
 

@@ -4,8 +4,6 @@ It is a program of its own, because Django's settings belong to a whole process.
 and passes the URLs in the environment. It uses only the public API, so it also runs on an older release.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import json

@@ -4,8 +4,6 @@ Each cell is a few lines of source, which commit, start a task, publish an event
 To cover another place, style or kind of data, add a line here. `program.py` runs all cells.
 """
 
-from __future__ import annotations
-
 import itertools
 from fnmatch import fnmatch
 from textwrap import dedent, indent

@@ -1,7 +1,5 @@
 """Effects happen once, and hooks are entered once, in every cell of `table.py`."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Where secrets come from, and where they must not show up."""
 
-from __future__ import annotations
-
 import logging
 import traceback
 from pathlib import Path

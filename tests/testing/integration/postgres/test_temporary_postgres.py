@@ -1,7 +1,5 @@
 """`temporary_postgres` gives a test a server, and leaves nothing behind."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import time

@@ -1,7 +1,5 @@
 """Whenever the model lets one transaction overtake another, two real connections do the same."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 from itertools import product

@@ -1,7 +1,5 @@
 """`pytest --races` on Flask and FastAPI, with pairs of faulty and cured views."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -9,8 +9,6 @@ Textbook: durability, the D of ACID (Pillai and others, All file systems are not
 Repair: `fsync` before the acknowledgement.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

@@ -1,7 +1,5 @@
 """What the programs of this folder share: requests as JSON lines, storms, and the judgement of a history."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -4,8 +4,6 @@ python tests/testing/simulation/bugs/catalogue.py           hunt all of them, an
 python tests/testing/simulation/bugs/catalogue.py NAME      hunt one, and print what was found
 """
 
-from __future__ import annotations
-
 import ast
 import re
 import sys
@@ -70,7 +68,7 @@ def target(name: str, program: str) -> Target:
     return Target(f"{FOLDER / name}.py:{program}")
 
 
-def universes(name: str, program: str, count: int, *, jobs: int) -> Generator[Result, None, None]:
+def universes(name: str, program: str, count: int, *, jobs: int) -> Generator[Result]:
     """Run universes of one program; with one job in the order of their seeds."""
     requests = [UniverseRequest(seed=seed) for seed in range(count)]
     yield from explore_pinned(target(name, program), requests, jobs=jobs)

@@ -10,8 +10,6 @@ Repair: an idempotency key, chosen once by the client for all its attempts. The 
 beside the effect, and answers a repetition with it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from typing import Any

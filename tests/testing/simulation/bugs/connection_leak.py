@@ -9,8 +9,6 @@ Textbook: resource leak on cancellation (Smith, Notes on structured concurrency,
 Repair: give it back in a `finally`, and close it there, since an answer may still be on its way in it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable, Coroutine

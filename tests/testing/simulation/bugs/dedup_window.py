@@ -9,8 +9,6 @@ Repair: a cumulative acknowledgement, as in TCP. Messages are numbered, and the 
 number all are done, and the few done beyond it. That record is small, and needs no window of time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from typing import Any

@@ -10,8 +10,6 @@ Repair: each acquisition carries a token that only rises, and the storage refuse
 lower than the highest that it has seen.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from typing import Any

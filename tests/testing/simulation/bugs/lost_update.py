@@ -10,8 +10,6 @@ Repair: compare-and-set. `update` writes only if the version that it has read is
 it reads again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Awaitable, Callable

@@ -10,8 +10,6 @@ Repair: a hybrid logical clock. A stamp is never lower than any that the client 
 written after a read is newer than what was read (Kulkarni and others, Logical physical clocks, 2014).
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

@@ -10,8 +10,6 @@ Repair: a retry budget. Retries may be a tenth of the requests, so the load stay
 do, whatever happens, and the queue drains.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import socket

@@ -10,8 +10,6 @@ Repair: the session remembers the version of its newest write, or of anything ne
 replica that is not there yet says so, and the client asks the primary.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from typing import Any

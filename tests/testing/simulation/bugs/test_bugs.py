@@ -4,8 +4,6 @@ CI runs a twin in 10 universes, and `make test-all` in 100. The promise is 2,000
 them all, which takes minutes, and is to be done whenever the simulator, its faults or a checker changes.
 """
 
-from __future__ import annotations
-
 import os
 
 import pytest

@@ -10,8 +10,6 @@ Repair: durations instead of moments, each measured by one clock. The store ends
 leader, by its own monotonic one, stops a little earlier, counting from before it asked.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from contextlib import suppress

@@ -9,8 +9,6 @@ Repair: each attempt has a number, its epoch. The store refuses a result of an a
 whose result it has.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

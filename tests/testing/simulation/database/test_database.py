@@ -1,7 +1,5 @@
 """Programs with a PostgreSQL of their own, under `coterie sim`."""
 
-from __future__ import annotations
-
 import os
 import platform
 import signal

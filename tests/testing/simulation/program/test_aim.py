@@ -1,7 +1,5 @@
 """The search aims: at commits, publishes and calls, at rare sites, and at clients that collide."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Whole programs in many universes: what is right passes, and what is wrong is found and made small."""
 
-from __future__ import annotations
-
 import re
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What coordination promises is judged without test code: what is right passes, mutants are found."""
 
-from __future__ import annotations
-
 import pytest
 
 from coterie.testing.simulation import Verdict

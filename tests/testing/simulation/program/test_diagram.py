@@ -1,7 +1,5 @@
 """The diagram is one page by itself, and shows the hosts, the faults, the operations and the witness."""
 
-from __future__ import annotations
-
 from html.parser import HTMLParser
 
 import pytest

@@ -1,7 +1,5 @@
 """A failure is made small, in its workload too, and comes with the writes that led to it."""
 
-from __future__ import annotations
-
 import json
 import shlex
 import shutil

@@ -1,7 +1,5 @@
 """What streams promise is judged without test code: what is right passes, and what is wrong is found."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

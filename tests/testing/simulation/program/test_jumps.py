@@ -1,7 +1,5 @@
 """Days and months pass in a universe, and nothing in it takes that for a fault."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

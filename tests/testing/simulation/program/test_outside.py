@@ -1,7 +1,5 @@
 """Stand-ins for outside systems: HTTP clients reach them unchanged, and their faults show real bugs."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """`coterie sim` runs a program of several files, and each host has its own copy of them."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

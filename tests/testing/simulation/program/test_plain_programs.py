@@ -1,7 +1,5 @@
 """Synchronous programs under `coterie sim`, with threads and worker processes."""
 
-from __future__ import annotations
-
 import pytest
 from seeds import nightly
 

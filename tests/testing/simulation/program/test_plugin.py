@@ -1,7 +1,5 @@
 """Tests in universes under pytest: options, kept seeds, what a failure tells, and Hypothesis."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

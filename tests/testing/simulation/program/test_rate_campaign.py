@@ -1,7 +1,5 @@
 """What rate limits promise is judged without test code: what is right passes, a mutant is found."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """What scans of maps promise is judged without test code, and what is right passes."""
 
-from __future__ import annotations
-
 import pytest
 
 from coterie.testing.simulation import Verdict

@@ -1,7 +1,5 @@
 """`coterie sim`, as a person and as a machine use it; and every command in its docs."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Simulated upgrades: what is compatible keeps its promises, and each broken upgrade is found."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """A simulation passes only if the program has worked, and has raised nothing that it does not expect."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

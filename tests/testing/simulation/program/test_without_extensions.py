@@ -1,7 +1,5 @@
 """The tools for testing work in a copy of Coterie from which every extension is deleted."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Workloads and promises are declared, checked, and without effect in a normal run."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """What a change of a declaration means while both versions run, compared with what the codecs do."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys
@@ -311,7 +309,6 @@ def test_compare_judges_changes_of_signals_queries_and_queues() -> None:
 
 HELPER = "SIZE = {size}\n"
 PROGRAM = """
-from __future__ import annotations
 from dataclasses import dataclass
 from coterie import App
 from shop_helper import SIZE

@@ -1,7 +1,5 @@
 """Random histories: clients whose operations overlap, on an object that takes effect at one instant."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Hashable, Sequence
 from random import Random

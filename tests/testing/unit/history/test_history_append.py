@@ -1,7 +1,5 @@
 """List-append transactions: each anomaly by hand, every order tried, and databases of each weak level."""
 
-from __future__ import annotations
-
 import itertools
 from collections import defaultdict
 from random import Random

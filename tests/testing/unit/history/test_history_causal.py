@@ -1,7 +1,5 @@
 """Causal consistency: each session guarantee by hand, a naive decider, and replicas of several sorts."""
 
-from __future__ import annotations
-
 import itertools
 from random import Random
 from typing import Any

@@ -1,7 +1,5 @@
 """`coterie check-history`: exit codes, tables, JSON and errors that teach."""
 
-from __future__ import annotations
-
 import io
 import json
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The examples about histories in docs/reference/simulator.md run."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

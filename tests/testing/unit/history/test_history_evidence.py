@@ -1,7 +1,5 @@
 """No checker says ok of a history that does not show it."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

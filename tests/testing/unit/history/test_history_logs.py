@@ -1,7 +1,5 @@
 """Logs: anomalies by hand, and broken systems."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable
 from random import Random

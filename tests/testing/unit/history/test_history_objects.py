@@ -1,7 +1,5 @@
 """Sets and locks: anomalies by hand, all orders tried, and broken systems."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable
 from random import Random

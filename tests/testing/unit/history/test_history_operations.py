@@ -1,7 +1,5 @@
 """Records, their pairing, their files and the recorder."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from pathlib import Path

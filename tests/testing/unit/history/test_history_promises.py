@@ -1,7 +1,5 @@
 """Leases and fencing, banks and convergence: anomalies by hand, and broken systems."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 from typing import Any

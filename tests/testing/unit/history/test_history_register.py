@@ -1,7 +1,5 @@
 """Registers: each anomaly by hand, then both deciders against each other and against brute force."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable
 from random import Random

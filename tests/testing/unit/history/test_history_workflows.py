@@ -1,7 +1,5 @@
 """The model of workflows accepts what may happen, and names what may not."""
 
-from __future__ import annotations
-
 import pytest
 from simulated import done
 

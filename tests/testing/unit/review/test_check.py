@@ -1,7 +1,5 @@
 """`coterie check` finds each classic mistake at its line, and is silent about what only looks like one."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """One transaction over three databases, in which something breaks at one of its moments."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any, Literal

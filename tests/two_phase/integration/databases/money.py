@@ -1,7 +1,5 @@
 """A program that moves money between its own state and two PostgreSQL databases, and who counts it all."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

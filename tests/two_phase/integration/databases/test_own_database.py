@@ -1,7 +1,5 @@
 """Transactions in the engine's own database, on a server that cannot prepare any."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import AsyncIterator, Awaitable, Callable

@@ -1,7 +1,5 @@
 """The app's state and other databases change together, or not at all."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import get_args
 

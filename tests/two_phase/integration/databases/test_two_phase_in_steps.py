@@ -1,7 +1,5 @@
 """A transaction over several databases must be a whole step: a replay could not rehearse it."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

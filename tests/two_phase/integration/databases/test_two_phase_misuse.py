@@ -1,7 +1,5 @@
 """What a program, a person or a server can do wrong with transactions over several databases."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Real nodes, killed while databases wait for their decision; and what `coterie data in-doubt` shows."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

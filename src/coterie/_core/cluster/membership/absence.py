@@ -1,7 +1,5 @@
 """Records the most recent period in which the engine did not respond to a node."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Generator
 from contextlib import contextmanager
@@ -10,8 +8,6 @@ import msgspec
 
 from ...effects import OUTAGES
 from ...telemetry.failures import RECENT_S
-
-__all__ = ["Absence", "EngineOutages"]
 
 _AWAY_S = 2.0
 """An engine outage that is shorter than this is not reported."""
@@ -44,7 +40,7 @@ class EngineOutages:
         return Absence(until - since, ago_s, error) if ago_s < RECENT_S else None
 
     @contextmanager
-    def watching(self) -> Generator[None, None, None]:
+    def watching(self) -> Generator[None]:
         """Record whether the request inside the `with` block fails or is slow."""
         loop = asyncio.get_running_loop()
         began = loop.time()

@@ -13,8 +13,6 @@ Moving the runs of a healthy node repeats their steps, which is worse than waiti
 See decision 94.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math
@@ -29,8 +27,6 @@ from ...kernel.runtime import Runtime
 from ...ports.engine import HasLifelines, Lifeline
 from ..members import EventKind, Member, MemberEvent, MemberState
 from .membership import Membership
-
-__all__ = ["EngineContact", "Liveness"]
 
 _log = logging.getLogger("coterie.membership")
 

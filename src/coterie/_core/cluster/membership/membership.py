@@ -8,8 +8,6 @@ lease, which costs nothing while it is not needed.
 An eviction leaves a *tombstone*, which tells all nodes that the member is dead, and not merely silent.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math
@@ -36,8 +34,6 @@ from ...storage.retention import Retention
 from ..leases import StoreLease
 from ..members import EventKind, Member, MemberEvent, MemberState, MemberView
 from .absence import EngineOutages
-
-__all__ = ["Membership", "name_taken"]
 
 _log = logging.getLogger("coterie.membership")
 _REFUTE_S = 0.3

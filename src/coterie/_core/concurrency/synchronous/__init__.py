@@ -12,7 +12,7 @@ framework add to each call.
 
 from .blocking import Blocking, BlockingApp, Synchronous, blocking, blocking_type, on_own_loop, unwrapped
 from .misuse import require_event_loop
-from .plain import as_async, counts_as_async, in_thread, is_async, is_plain
+from .plain import as_async, in_thread, is_async, is_plain
 from .portal import has_loop
 from .presence import Presence
 
@@ -24,7 +24,6 @@ __all__ = [
     "as_async",
     "blocking",
     "blocking_type",
-    "counts_as_async",
     "has_loop",
     "in_thread",
     "is_async",

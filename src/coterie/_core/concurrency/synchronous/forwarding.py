@@ -4,14 +4,12 @@ Such code, usually a web endpoint, shares the connection that `.sync` uses, whic
 operation runs there in a task of its own. Cancellation and errors cross in both directions.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager, suppress
 from contextvars import ContextVar
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from ...errors import NotRunning
 from ...ports.context import CURRENT
@@ -19,15 +17,11 @@ from ..background import cancel_and_wait
 from ..threads import ProgramThreads
 from .presence import Presence, attached
 
-__all__ = ["enter_block", "forward", "forward_items", "leave_block", "on_callers_loop", "on_loop"]
-
-T = TypeVar("T")
-
 _END: Any = object()
 _CALLERS_LOOP: ContextVar[asyncio.AbstractEventLoop | None] = ContextVar("coterie_callers_loop", default=None)
 
 
-async def on_loop(loop: asyncio.AbstractEventLoop, work: Callable[[], Awaitable[T]]) -> T:
+async def on_loop[T](loop: asyncio.AbstractEventLoop, work: Callable[[], Awaitable[T]]) -> T:
     """Await `work()` on another event loop, in a copy of the current context.
 
     If the caller is cancelled, so is the work, and the caller waits for its end. Raises `NotRunning` if the
@@ -72,7 +66,7 @@ async def _wait(loop: asyncio.AbstractEventLoop, ended: Future[Any]) -> None:
         waiting.cancel()
 
 
-def on_callers_loop(work: Callable[[], Awaitable[T]]) -> Awaitable[T]:
+def on_callers_loop[T](work: Callable[[], Awaitable[T]]) -> Awaitable[T]:
     """Await `work()` on the loop of the code that has forwarded the current operation, or else here.
 
     The connections of an async database driver belong to that loop.
@@ -81,7 +75,7 @@ def on_callers_loop(work: Callable[[], Awaitable[T]]) -> Awaitable[T]:
     return work() if loop is None else on_loop(loop, work)
 
 
-async def forward(presence: Presence, work: Callable[[], Awaitable[T]]) -> T:
+async def forward[T](presence: Presence, work: Callable[[], Awaitable[T]]) -> T:
     """Await `work()` as a call on the app's node or connection. If there is none, connect first."""
     if presence.is_at_hand():  # The coroutine may have been created before its loop was running.
         return await work()
@@ -112,9 +106,9 @@ async def connect(presence: Presence) -> None:
     await asyncio.to_thread(use)
 
 
-async def forward_items(
-    presence: Presence, generate: Callable[[], AsyncGenerator[T, None]]
-) -> AsyncGenerator[T, None]:
+async def forward_items[T](
+    presence: Presence, generate: Callable[[], AsyncGenerator[T]]
+) -> AsyncGenerator[T]:
     """Like `forward`, for an async generator. It advances only when the caller asks for the next item."""
     loop = asyncio.get_running_loop()
     arrived = asyncio.Queue[T]()
@@ -150,7 +144,7 @@ class _Block(NamedTuple):
 _BLOCKS: ContextVar[tuple[_Block, ...]] = ContextVar("coterie_forwarded_blocks", default=())
 
 
-async def enter_block(presence: Presence, manager: AbstractAsyncContextManager[T]) -> T:
+async def enter_block[T](presence: Presence, manager: AbstractAsyncContextManager[T]) -> T:
     """Like `forward`, for `manager.__aenter__`. If the manager cancels its block, the caller is cancelled."""
     holding = _holding(presence, manager)
     value = await holding.__aenter__()
@@ -168,7 +162,7 @@ def leave_block(manager: object) -> AbstractAsyncContextManager[Any] | None:
 
 
 @asynccontextmanager
-async def _holding(presence: Presence, manager: AbstractAsyncContextManager[T]) -> AsyncGenerator[T, None]:
+async def _holding[T](presence: Presence, manager: AbstractAsyncContextManager[T]) -> AsyncGenerator[T]:
     loop = asyncio.get_running_loop()
     entered: asyncio.Future[T] = loop.create_future()
     has_left = asyncio.Event()

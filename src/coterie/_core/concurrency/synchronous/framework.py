@@ -1,9 +1,5 @@
 """What the core asks of the web framework that hosts an app."""
 
-from __future__ import annotations
-
-__all__ = ["Framework"]
-
 
 class Framework:
     """The answers for an app without a framework. An integration replaces it with a subclass."""

@@ -1,16 +1,9 @@
 """The hooks that an app has declared with `App.around_attempt` and `App.start_attributes`."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Generator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from contextvars import ContextVar, copy_context
-from typing import TypeVar
-
-__all__ = ["Hooks", "has_entered_hooks", "is_inside_hooks", "keeping_context"]
-
-T = TypeVar("T")
 
 _HOOKED_THREAD: ContextVar[int | None] = ContextVar("coterie_hooked_thread", default=None)
 """The thread on which the running code has entered the hooks. Other threads may inherit its context."""
@@ -35,7 +28,7 @@ class Hooks:
         return self._enter_each()
 
     @contextmanager
-    def _enter_each(self) -> Generator[None, None, None]:
+    def _enter_each(self) -> Generator[None]:
         with ExitStack() as stack:
             for manager in self.around:
                 stack.enter_context(manager())
@@ -62,7 +55,7 @@ def has_entered_hooks() -> bool:
     return _HOOKED_THREAD.get() is not None
 
 
-def keeping_context(function: Callable[[], T]) -> Callable[[], T]:
+def keeping_context[T](function: Callable[[], T]) -> Callable[[], T]:
     """Wrap `function` so that the context variables which are set now keep their values when it runs.
 
     A hook that is entered in between must not replace a tenant that the calling code has chosen.

@@ -1,22 +1,16 @@
 """Wraps the async methods of handles: they find their node, and refuse a call that would lose its effect."""
 
-from __future__ import annotations
-
 import inspect
 import sys
 from collections.abc import Callable
 from functools import partial, wraps
 from types import CodeType
-from typing import Any, Protocol, TypeVar, cast
+from typing import Any, Protocol, cast
 
 from ...errors import InvalidArgument
 from .forwarding import enter_block, forward, forward_items
 from .portal import has_loop
 from .presence import Presence
-
-__all__ = ["joining_node", "needs_no_node", "require_event_loop"]
-
-F = TypeVar("F", bound=Callable[..., Any])
 
 _NEEDS_NO_NODE = "_coterie_needs_no_node"
 _BRIDGES = frozenset({"run_coroutine_threadsafe", "call_soon_threadsafe", "run_until_complete"})
@@ -27,13 +21,13 @@ class _Handle(Protocol):
     _presence: Presence
 
 
-def needs_no_node(method: F) -> F:
+def needs_no_node[F: Callable[..., Any]](method: F) -> F:
     """Mark a method that only calls the application's own function, so that it does not connect."""
     vars(method)[_NEEDS_NO_NODE] = True
     return method
 
 
-def joining_node(method: F, presence: Presence | None = None) -> F:
+def joining_node[F: Callable[..., Any]](method: F, presence: Presence | None = None) -> F:
     """Wrap a method that is used with `async for`, so that it finds its node or connection."""
     if method.__globals__ is globals():  # The method is inherited, and already wrapped.
         return method
@@ -48,7 +42,7 @@ def joining_node(method: F, presence: Presence | None = None) -> F:
     return cast("F", joining)
 
 
-def require_event_loop(method: F, presence: Presence | None = None) -> F:
+def require_event_loop[F: Callable[..., Any]](method: F, presence: Presence | None = None) -> F:
     """Wrap a method that returns an awaitable, so that it raises if its caller cannot await the result.
 
     If no node or connection of the app runs on the caller's loop, the call is forwarded to one.

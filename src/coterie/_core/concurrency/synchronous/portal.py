@@ -5,8 +5,6 @@ task for each request. That task lives on while the thread is inside a `with` bl
 the task that acquired it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import threading
@@ -20,15 +18,11 @@ from contextlib import (
     suppress,
 )
 from contextvars import ContextVar, copy_context
-from typing import Any, ClassVar, NamedTuple, TypeVar
+from typing import Any, ClassVar, NamedTuple
 
 from ...errors import Cancelled, InvalidArgument, NotRunning, Outcome
 from ...ports.context import CURRENT, Call
 from ..threads import ProgramThreads
-
-__all__ = ["CallingThread", "Portal", "calling_thread", "check_may_block", "has_loop", "waiting_thread"]
-
-T = TypeVar("T")
 
 _POLL_S = 0.1
 """How often the thread and the task each check whether the other side is gone."""
@@ -131,7 +125,7 @@ class Portal:
         """Return whether this portal leads to the node that owns the pool `threads`."""
         return self._threads is threads
 
-    def within(self, function: Callable[[], T]) -> T:
+    def within[T](self, function: Callable[[], T]) -> T:
         """Call `function`, whose requests all go through this portal."""
         _per_thread.lent = self
         try:
@@ -139,13 +133,13 @@ class Portal:
         finally:
             _per_thread.lent = None
 
-    def ask(
+    def ask[T](
         self, operation: Callable[[], Awaitable[T]], call: Call | None, thread: CallingThread | None = None
     ) -> T:
         """Run `operation` on the loop as part of `call`, and block until it has a result."""
         return self._ask(operation, call, thread)[0]
 
-    def enter(
+    def enter[T](
         self, manager: AbstractAsyncContextManager[T], call: Call | None, thread: CallingThread | None = None
     ) -> tuple[T, Call | None]:
         """Enter an async context manager. Return its value, and the call that is current inside it."""
@@ -173,7 +167,7 @@ class Portal:
         # Python closes unfinished generators at interpreter exit, when the loop's thread no longer runs.
         return not sys.is_finalizing() and self._ask(leave, CURRENT.get(None), None, is_exit=True)[0]
 
-    def _ask(
+    def _ask[T](
         self,
         operation: Callable[[], Awaitable[T]],
         call: Call | None,
@@ -211,7 +205,7 @@ class Portal:
         if self._task is not None and not request.reply.done():
             self._task.cancel()
 
-    async def serve(self, thread: asyncio.Future[T]) -> T:
+    async def serve[T](self, thread: asyncio.Future[T]) -> T:
         """Serve a thread's requests until it finishes, and return its result."""
         self._task = asyncio.current_task()
         thread.add_done_callback(lambda _: self._requests.put_nowait(None))

@@ -1,7 +1,5 @@
 """Lets a thread find a running node or connection of an app in this process, or open a connection."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import threading
@@ -9,7 +7,7 @@ import time
 from collections.abc import Callable, Generator
 from contextlib import AbstractAsyncContextManager, ExitStack, contextmanager
 from contextvars import Context, ContextVar
-from typing import ClassVar, Final, TypeVar
+from typing import ClassVar, Final
 from weakref import WeakSet
 
 from msgspec.structs import replace
@@ -22,24 +20,12 @@ from .framework import Framework
 from .hooks import Hooks
 from .portal import Portal, has_loop
 
-__all__ = [
-    "Presence",
-    "attached",
-    "detached_time",
-    "disconnect_all",
-    "forget_all",
-    "join_only_app",
-    "own_loop",
-]
-
-T = TypeVar("T")
-
 _JOINED: ContextVar[Call | None] = ContextVar("coterie_joined", default=None)
 """The call that `Presence.join` has made current. Unlike any other, it may be replaced."""
 
 
 @contextmanager
-def own_loop(manager: AbstractAsyncContextManager[T]) -> Generator[tuple[T, Call | None], None, None]:
+def own_loop[T](manager: AbstractAsyncContextManager[T]) -> Generator[tuple[T, Call | None]]:
     """Enter `manager` on a new event loop in a new thread. Yield its value, and the call inside it."""
     runner = asyncio.Runner(loop_factory=lambda: new_loop(asyncio.new_event_loop))
     loop = runner.get_loop()
@@ -87,7 +73,7 @@ class Presence:
         self._users = 0
         _ALL.add(self)
 
-    def adopt(self, handle: T) -> T:
+    def adopt[T](self, handle: T) -> T:
         """Bind the `.sync` of `handle`, if it has one, to this app, and return `handle`."""
         if isinstance(getattr(type(handle), "_presence", None), Presence):
             vars(handle)["_presence"] = self
@@ -129,7 +115,7 @@ class Presence:
         return None
 
     @contextmanager
-    def use(self) -> Generator[Call, None, None]:
+    def use(self) -> Generator[Call]:
         """Yield the call under which a thread that belongs to no node can use the app."""
         self.framework.before_connect()  # Declarations take the lock, and imports may query a database.
         with self._lock:

@@ -3,8 +3,6 @@
 At run time these names are placeholders, which are useful only in annotations.
 """
 
-from __future__ import annotations
-
 from .blocking import blocking_type
 
 __all__: list[str] = []

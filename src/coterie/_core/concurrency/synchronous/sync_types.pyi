@@ -13,7 +13,7 @@ from collections.abc import (
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from datetime import datetime, timedelta
 from types import TracebackType
-from typing import Any, Generic, ParamSpec, Self, TypeVar, TypeVarTuple, Unpack, overload
+from typing import Any, Self, Unpack, overload
 from zoneinfo import ZoneInfo
 
 from coterie._core.kernel.settings.config import NodeConfig
@@ -37,14 +37,6 @@ from coterie._core.tasks.queries import Query
 from coterie._core.tasks.signals import Signal
 from coterie._core.tasks.status import RunStatus
 from coterie._core.tasks.updates import Update
-
-_A = TypeVar("_A")
-_B = TypeVar("_B")
-_D = TypeVar("_D")
-_P = ParamSpec("_P")
-_R = TypeVar("_R")
-_Ts = TypeVarTuple("_Ts")
-_V = TypeVar("_V")
 
 class _Form:
     @property
@@ -75,24 +67,24 @@ class BlockingApp(_Form):
     def election(self, name: str, *, wait_s: float | timedelta | None = None) -> BlockingElection:
         """Return the election `name`: `async with election as lease:` waits until this task leads."""
     @overload
-    def __call__(
-        self, function: Callable[_P, Awaitable[Handle[_R]]], /
-    ) -> Callable[_P, BlockingHandle[_R]]: ...
+    def __call__[**P, R](
+        self, function: Callable[P, Awaitable[Handle[R]]], /
+    ) -> Callable[P, BlockingHandle[R]]: ...
     @overload
-    def __call__(self, function: Callable[_P, Awaitable[_R]], /) -> Callable[_P, _R]: ...
+    def __call__[**P, R](self, function: Callable[P, Awaitable[R]], /) -> Callable[P, R]: ...
     @overload
-    def __call__(self, function: Callable[_P, AsyncIterator[_R]], /) -> Callable[_P, Iterator[_R]]: ...
+    def __call__[**P, R](self, function: Callable[P, AsyncIterator[R]], /) -> Callable[P, Iterator[R]]: ...
     @overload
-    def __call__(
-        self, function: Callable[_P, AbstractAsyncContextManager[_R]], /
-    ) -> Callable[_P, AbstractContextManager[_R]]: ...
+    def __call__[**P, R](
+        self, function: Callable[P, AbstractAsyncContextManager[R]], /
+    ) -> Callable[P, AbstractContextManager[R]]: ...
     def __enter__(self) -> None: ...
     def __exit__(self, *details: object) -> None: ...
 
-class BlockingWorkflow(_Form, Generic[_P, _R]):
+class BlockingWorkflow[**P, R](_Form):
     @property
     def name(self) -> str: ...
-    def __call__(self, *args: _P.args, **kwargs: _P.kwargs) -> _R:
+    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
         """Start a run and wait for its result. When used as a step, the run is a child of the caller."""
     def options(
         self,
@@ -109,64 +101,64 @@ class BlockingWorkflow(_Form, Generic[_P, _R]):
         timeout_s: float | timedelta | None = None,
         expires: float | timedelta | datetime | None = None,
         unique: bool = False,
-    ) -> BlockingStarter[_P, _R]:
+    ) -> BlockingStarter[P, R]:
         """Choose how to start a run: `await checkout.options(id=order.id).start(order)`."""
-    def run(self, /, *args: _P.args, **kwargs: _P.kwargs) -> _R:
+    def run(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Start a run, and wait for its result. `options` gives it an id, a delay or a queue."""
-    def start(self, /, *args: _P.args, **kwargs: _P.kwargs) -> BlockingHandle[_R]:
+    def start(self, /, *args: P.args, **kwargs: P.kwargs) -> BlockingHandle[R]:
         """Start a run, and return its handle. `options` gives it an id, a delay or a queue."""
-    def start_many(
-        self: Callable[[*_Ts], _A],
-        many: Iterable[tuple[*_Ts]],
+    def start_many[*Ts, A](
+        self: Callable[[*Ts], A],
+        many: Iterable[tuple[*Ts]],
         *,
-        id: Callable[[*_Ts], str],
+        id: Callable[[*Ts], str],
         after_s: float | timedelta = 0.0,
         at: datetime | None = None,
         queue: Queue | None = None,
-        key: Callable[[*_Ts], str] | None = None,
+        key: Callable[[*Ts], str] | None = None,
         priority: int = 0,
-    ) -> list[BlockingHandle[_A]]:
+    ) -> list[BlockingHandle[A]]:
         """Start a run for each tuple of arguments, and return the handles."""
-    def handle(self, id: str) -> BlockingHandle[_R]:
+    def handle(self, id: str) -> BlockingHandle[R]:
         """Return the handle of an existing run."""
     def find(
         self, *statuses: Status | str, limit: int = 100, after: str = "", **conditions: Unpack[RunFilter]
     ) -> list[RunStatus]:
         """Return up to `limit` runs (1 to 10,000) of all versions: `await checkout.find("parked", "failed")`."""
 
-class BlockingTask(BlockingWorkflow[_P, _R]):
+class BlockingTask[**P, R](BlockingWorkflow[P, R]):
     @property
-    def function(self) -> Callable[_P, Any]:
+    def function(self) -> Callable[P, Any]:
         """The undecorated function. Calling it involves no node, which suits unit tests."""
-    def local(self, *args: _P.args, **kwargs: _P.kwargs) -> _R:
+    def local(self, *args: P.args, **kwargs: P.kwargs) -> R:
         """Call the function once on this node, on the loop, a thread or a worker process. Store nothing."""
-    def map(
-        self: Callable[[_A], _B], inputs: Iterable[_A], *, id: str | None = None, chunk: int | None = None
-    ) -> BlockingBatch[_B]:
+    def map[A, B](
+        self: Callable[[A], B], inputs: Iterable[A], *, id: str | None = None, chunk: int | None = None
+    ) -> BlockingBatch[B]:
         """Call the task with each input, on all nodes. Return the batch once the inputs are stored."""
-    def batch(self, id: str) -> BlockingBatch[_R]:
+    def batch(self, id: str) -> BlockingBatch[R]:
         """Return the batch that `map` has started with this id, in any process."""
 
-class BlockingTransactional(_Form, Generic[_P, _R]):
-    def __call__(self, *args: _P.args, **kwargs: _P.kwargs) -> _R: ...
+class BlockingTransactional[**P, R](_Form):
+    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R: ...
 
-class BlockingStrongMap(_Form, Generic[_V]):
+class BlockingStrongMap[V](_Form):
     @property
     def name(self) -> str: ...
     @overload
-    def get(self, key: str) -> _V | None: ...
+    def get(self, key: str) -> V | None: ...
     @overload
-    def get(self, key: str, default: _V) -> _V: ...
+    def get(self, key: str, default: V) -> V: ...
     @overload
-    def get(self, key: str, default: _D) -> _V | _D: ...
-    def get_many(self, keys: Iterable[str], *, atomic: bool = False) -> dict[str, _V]:
+    def get[D](self, key: str, default: D) -> V | D: ...
+    def get_many(self, keys: Iterable[str], *, atomic: bool = False) -> dict[str, V]:
         """Return the values of the `keys` that exist, in the given order. Each read is linearizable."""
-    def get_item(self, key: str) -> Item[_V] | None:
+    def get_item(self, key: str) -> Item[V] | None:
         """Return the value of `key` with its version and expiry time, or None when it is absent."""
     def put(
         self,
         key: str,
-        value: _V,
+        value: V,
         *,
         expect: int | None = None,
         fence: Fencing | None = None,
@@ -175,7 +167,7 @@ class BlockingStrongMap(_Form, Generic[_V]):
         """Write `value` under `key` and return its version."""
     def put_many(
         self,
-        items: Mapping[str, _V],
+        items: Mapping[str, V],
         *,
         atomic: bool = True,
         fence: Fencing | None = None,
@@ -188,51 +180,51 @@ class BlockingStrongMap(_Form, Generic[_V]):
     def update(
         self,
         key: str,
-        fn: Callable[[_V | None], _V],
+        fn: Callable[[V | None], V],
         *,
         fence: Fencing | None = None,
         ttl_s: float | timedelta | None = None,
-    ) -> _V: ...
+    ) -> V: ...
     @overload
     def update(
         self,
         key: str,
-        fn: Callable[[_V], _V],
+        fn: Callable[[V], V],
         *,
-        default: _V,
+        default: V,
         fence: Fencing | None = None,
         ttl_s: float | timedelta | None = None,
-    ) -> _V: ...
-    def scan(self, prefix: str = "", *, limit: int | None = None) -> Generator[Item[_V]]:
+    ) -> V: ...
+    def scan(self, prefix: str = "", *, limit: int | None = None) -> Generator[Item[V]]:
         """Iterate over the entries whose keys start with `prefix`, in key order."""
-    def watch(self, prefix: str = "", *, initial: bool = True) -> Generator[MapChange[_V]]:
+    def watch(self, prefix: str = "", *, initial: bool = True) -> Generator[MapChange[V]]:
         """Yield each change to the keys that start with `prefix`, beginning with the existing entries."""
 
-class BlockingStarter(_Form, Generic[_P, _R]):
-    def __call__(self, *args: _P.args, **kwargs: _P.kwargs) -> _R:
+class BlockingStarter[**P, R](_Form):
+    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
         """Start a run and wait for its result. When used as a step, the run is a child of the caller."""
-    def with_signal(self, signal: Signal[_A], value: _A, *, id: str = "") -> BlockingStarter[_P, _R]:
+    def with_signal[A](self, signal: Signal[A], value: A, *, id: str = "") -> BlockingStarter[P, R]:
         """Also send the run a signal, in the commit that starts it, or on its own if the run exists."""
     @property
     def name(self) -> str:
         """The name of the workflow or task."""
-    def start(self, /, *args: _P.args, **kwargs: _P.kwargs) -> BlockingHandle[_R]:
+    def start(self, /, *args: P.args, **kwargs: P.kwargs) -> BlockingHandle[R]:
         """Start a run, or find the existing run with this id, and return its handle."""
-    def run(self, /, *args: _P.args, **kwargs: _P.kwargs) -> _R:
+    def run(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Start a run, or find the existing run with this id, and wait for its result."""
 
-class BlockingSqlStep(_Form, Generic[_P, _R]):
+class BlockingSqlStep[**P, R](_Form):
     @property
     def function(self) -> Callable[..., Any]:
         """The undecorated function, which takes the session. Calling it neither commits nor needs a node."""
-    def __call__(self, *args: _P.args, **kwargs: _P.kwargs) -> _R:
+    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
         """Run the transaction. In a step, a handler or other code that is retried, it commits only once."""
 
-class BlockingSchedules(_Form, Generic[*_Ts]):
+class BlockingSchedules[*Ts](_Form):
     def add(
         self,
         id: str,
-        *args: *_Ts,
+        *args: *Ts,
         cron: str | None = None,
         tz: str | ZoneInfo = "UTC",
         every_s: float | timedelta | None = None,
@@ -290,12 +282,12 @@ class BlockingReadWriteLock(_Form):
     @property
     def write(self) -> BlockingLockable: ...
 
-class BlockingQuery(_Form, Generic[_R]):
-    def report(self, value: _R) -> None:
+class BlockingQuery[R](_Form):
+    def report(self, value: R) -> None:
         """Set the answer from inside a step, and store it now. That costs one commit."""
 
-class BlockingOutput(_Form, Generic[_R]):
-    def write(self, value: _R) -> None:
+class BlockingOutput[R](_Form):
+    def write(self, value: R) -> None:
         """Append a value of up to 32 KiB to the output of the run, from within a step or a task."""
 
 class BlockingLockable(_Form):
@@ -326,10 +318,10 @@ class BlockingElection(BlockingLockable):
     def watch(self) -> Generator[Leader | None]:
         """Yield the current leader, then every change, forever. Raises `Unavailable` if the Store does."""
 
-class BlockingHandle(_Form, Generic[_R]):
+class BlockingHandle[R](_Form):
     @property
     def id(self) -> str: ...
-    def result(self, *, timeout_s: float | timedelta | None = None) -> _R:
+    def result(self, *, timeout_s: float | timedelta | None = None) -> R:
         """Wait for the run to end, and return its result."""
     def status(self) -> RunStatus:
         """Return the run's current status without waiting. Raises `NotFound` if there is no such run."""
@@ -337,31 +329,31 @@ class BlockingHandle(_Form, Generic[_R]):
         """Cancel the run and undo its steps. Does nothing if it has ended or is already being undone."""
     def terminate(self) -> None:
         """End the run without undoing anything: the last resort if it can neither finish nor be cancelled."""
-    def signal(self, signal: Signal[_A], value: _A, *, id: str = "") -> None:
+    def signal[A](self, signal: Signal[A], value: A, *, id: str = "") -> None:
         """Send the run a value of up to 32 KiB, which it receives with `receive`, now or later."""
-    def update(self, update: Update[_A, _B], value: _A, *, id: str = "") -> _B:
+    def update[A, B](self, update: Update[A, B], value: A, *, id: str = "") -> B:
         """Send the run a value as `signal` does, and wait for the run's answer."""
-    def query(self, query: Query[_A]) -> _A | None:
+    def query[A](self, query: Query[A]) -> A | None:
         """Return the run's latest answer to `query`, or None. This also works after the run has ended."""
-    def follow(self, query: Query[_A]) -> Iterator[_A]:
+    def follow[A](self, query: Query[A]) -> Iterator[A]:
         """Yield the run's answer to `query` and each change, until the run ends or is parked."""
-    def read(self, output: Output[_A], *, after: int | str | None = None) -> Iterator[OutputItem[_A]]:
+    def read[A](self, output: Output[A], *, after: int | str | None = None) -> Iterator[OutputItem[A]]:
         """Yield the items of an output in order, as steps write them, until the run ends or is parked."""
     def retry(self, *, restart: bool = False, accept_changes: bool = False) -> None:
         """Continue a failed, parked or retrying run now, under its id. Does nothing if there is no need."""
-    def fork(self, step: str = "", *, id: str = "") -> BlockingHandle[_R]:
+    def fork(self, step: str = "", *, id: str = "") -> BlockingHandle[R]:
         """Start a new run that reuses this run's results before `step`, which is a name or a number."""
 
-class BlockingDebouncedHandle(BlockingHandle[_R]): ...
+class BlockingDebouncedHandle[R](BlockingHandle[R]): ...
 
-class BlockingBatch(_Form, Generic[_R]):
+class BlockingBatch[R](_Form):
     @property
     def id(self) -> str: ...
     def progress(self) -> Progress:
         """Return the batch's progress, without waiting."""
-    def results(self) -> Iterator[_R | Exception]:
+    def results(self) -> Iterator[R | Exception]:
         """Yield the result or the error of each input, in input order, as soon as it is available."""
-    def reduce(self, function: Callable[[_A, _R], _A], initial: _A) -> _A:
+    def reduce[A](self, function: Callable[[A, R], A], initial: A) -> A:
         """Fold the results in input order, in the calling process. Raises the first error of any input."""
     def cancel(self) -> None:
         """Cancel the chunks that have not ended. All their inputs get `Cancelled`, even if they ran."""

@@ -1,19 +1,15 @@
 """Tells whether the calling code is inside a SQL transaction, where an exclusive lock would end too early."""
 
-from __future__ import annotations
-
 from collections.abc import Generator
 from contextlib import contextmanager
 from contextvars import ContextVar
-
-__all__ = ["is_in_transaction", "is_in_transaction_of", "open_transaction"]
 
 _OPEN: ContextVar[list[object] | None] = ContextVar("coterie_open_transaction", default=None)
 """Holds the database until the transaction ends, because a task that is created inside may outlive it."""
 
 
 @contextmanager
-def open_transaction(database: object) -> Generator[None, None, None]:
+def open_transaction(database: object) -> Generator[None]:
     """Record that the code in the `with` block runs inside a transaction that Coterie has begun."""
     still_open = [database]
     token = _OPEN.set(still_open)

@@ -1,22 +1,15 @@
 """Sends requests to a server in batches, and gives each caller its own result."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from contextvars import Context
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 from ...concurrency.background import cancel_and_wait
 from ...errors import Outcome, Overloaded, Unavailable
 from ...ports.usage import Usage
 from .shared import engine_closed, fail
-
-__all__ = ["Batcher", "ServerConfig"]
-
-T = TypeVar("T")
-R = TypeVar("R")
 
 
 class ServerConfig(Protocol):
@@ -38,7 +31,7 @@ class ServerConfig(Protocol):
         ...
 
 
-class _Request(Generic[T, R]):
+class _Request[T, R]:
     """A request, and the callers that wait for its result."""
 
     __slots__ = ("body", "futures", "since", "weight")
@@ -50,7 +43,7 @@ class _Request(Generic[T, R]):
         self.weight = weight
 
 
-class Batcher(Generic[T, R]):
+class Batcher[T, R]:
     """Collects requests while earlier ones are in flight, and sends them as one batch.
 
     Requests are sent in the order in which they were made. Requests made in the same event loop iteration
@@ -211,6 +204,6 @@ class Batcher(Generic[T, R]):
             _fail_all(batch, error)
 
 
-def _fail_all(batch: Sequence[_Request[T, R]], error: Exception) -> None:
+def _fail_all[T, R](batch: Sequence[_Request[T, R]], error: Exception) -> None:
     for request in batch:
         fail(request.futures, error)

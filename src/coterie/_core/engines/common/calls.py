@@ -4,8 +4,6 @@ Each message is a msgpack array that starts with its tag. The TCP wire uses othe
 that open and close a connection.
 """
 
-from __future__ import annotations
-
 from functools import reduce
 from operator import or_
 from typing import Annotated, Any, get_args
@@ -26,28 +24,6 @@ from ...errors import (
 )
 from ...ports.context import Metadata
 from ...ports.wire import Failure
-
-__all__ = [
-    "CANCELLED",
-    "CallReply",
-    "CallRequest",
-    "Cancel",
-    "Credit",
-    "Datagram",
-    "End",
-    "ErrorReply",
-    "Goodbye",
-    "ReceivedRequest",
-    "Refusal",
-    "StreamItem",
-    "as_received",
-    "brief",
-    "failed",
-    "failure_of",
-    "printable",
-    "refused",
-    "too_large",
-]
 
 Id = Annotated[int, msgspec.Meta(ge=0)]
 """Identifies a call within its connection. The caller chooses it, and it fits in 64 bits."""

@@ -1,20 +1,7 @@
 """What engines share about commits: the check of their integers, leases, and the errors of a refusal."""
 
-from __future__ import annotations
-
 from ...errors import Conflict, Fenced, InvalidArgument, LeaseLost
 from ...ports.store import Commit
-
-__all__ = [
-    "GRACE_S",
-    "RECONNECT_S",
-    "is_lease",
-    "lease_lost",
-    "range_changed",
-    "stale_token",
-    "validate_numbers",
-    "version_conflict",
-]
 
 GRACE_S = 60
 """After an outage, a server gives each lease its full TTL again, up to this many seconds.

@@ -5,8 +5,6 @@ before it requests its snapshot, and then drops the buffered commits that the sn
 way it misses no commit between the two.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
@@ -14,8 +12,6 @@ from typing import Protocol
 
 from ...errors import Unavailable
 from ...ports.store import Change, ChangeBatch, Watch
-
-__all__ = ["MAX_BUFFERED_CHANGES", "Feed", "FeedSource", "FeedWatch"]
 
 MAX_BUFFERED_CHANGES = 4096
 """The most changes that a watch buffers for a slow reader before it drops them and takes a snapshot."""

@@ -1,13 +1,9 @@
 """A base class for the `Log` implementations of engines."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 
 from ...errors import Conflict, Outcome, Unavailable
 from ...ports.log import LogGuarantees, validate_topic
-
-__all__ = ["BaseLog"]
 
 
 class BaseLog(ABC):

@@ -1,9 +1,5 @@
 """Key ranges for engines that sort strings by their UTF-8 bytes, which equals code point order."""
 
-from __future__ import annotations
-
-__all__ = ["prefix_upper_bound"]
-
 
 def prefix_upper_bound(prefix: str) -> str | None:
     """Return the exclusive upper bound of the strings that start with `prefix`, or None if unbounded."""

@@ -1,16 +1,10 @@
 """Error helpers: the error for a closed engine, and failing several futures with one error."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
-from typing import Any, TypeVar
+from typing import Any
 
 from ...errors import CoterieError, Outcome, Unavailable
-
-__all__ = ["engine_closed", "fail"]
-
-E = TypeVar("E", bound=Exception)
 
 
 def engine_closed(outcome: Outcome = Outcome.NOT_APPLIED) -> Unavailable:
@@ -18,7 +12,7 @@ def engine_closed(outcome: Outcome = Outcome.NOT_APPLIED) -> Unavailable:
     return Unavailable("the engine is closed", outcome=outcome)
 
 
-def _copy_of(error: E) -> E:
+def _copy_of[E: Exception](error: E) -> E:
     """Return a copy of `error` if it is a `CoterieError`, and otherwise `error` itself.
 
     A single instance raised in several callers would accumulate all their tracebacks.

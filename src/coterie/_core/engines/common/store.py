@@ -1,7 +1,5 @@
 """A base class for `Store` implementations that validates each call before it reaches the database."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from abc import ABC, abstractmethod
@@ -20,8 +18,6 @@ from ...ports.store import (
     validate_ttl,
 )
 from .commits import is_lease, lease_lost, validate_numbers
-
-__all__ = ["BaseStore"]
 
 
 class BaseStore(ABC):

@@ -1,7 +1,5 @@
 """Parsing of engine URLs and their query options."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Mapping
 from typing import Any
@@ -9,12 +7,6 @@ from urllib.parse import SplitResult, parse_qsl, urlsplit
 
 from ...errors import InvalidConfiguration
 from ...ranges import check_known, field_rules
-
-__all__ = [
-    "as_fields",
-    "options_of",
-    "split_url",
-]
 
 
 def split_url(url: str) -> SplitResult:

@@ -1,17 +1,10 @@
 """Lets callers wait for a notification about a key."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
-from typing import Generic, TypeVar
-
-__all__ = ["Waiters"]
-
-K = TypeVar("K")
 
 
-class Waiters(Generic[K]):
+class Waiters[K]:
     """Futures grouped by key, which complete when their key is woken. Cancelled futures are removed."""
 
     def __init__(self) -> None:

@@ -7,8 +7,6 @@ sharing the engine object.
 Read `store.py` first. `leases.py` and `watches.py` support it.
 """
 
-from __future__ import annotations
-
 from ...ports.engine import EngineDescriptor
 
 __all__ = ["ENGINE"]

@@ -1,7 +1,5 @@
 """Opens the memory engine."""
 
-from __future__ import annotations
-
 from urllib.parse import urlsplit
 
 from ...errors import InvalidConfiguration
@@ -10,8 +8,6 @@ from ...ports.engine import mask_url
 from ...ports.entropy import Entropy
 from .log import MemoryLog
 from .store import MemoryStore
-
-__all__ = ["MemoryEngine", "open_engine"]
 
 
 class MemoryEngine:

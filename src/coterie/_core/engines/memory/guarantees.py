@@ -1,7 +1,5 @@
 """What the memory engine guarantees."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from ...ports.engine import Guarantees
@@ -9,8 +7,6 @@ from ...ports.guarantees import Consistency, Durability, SharingScope
 from ...ports.log import LogGuarantees
 from ...ports.store import StoreGuarantees
 from ...ports.wire import WireGuarantees
-
-__all__ = ["CONFIGURATIONS", "LOG", "STORE", "WIRE"]
 
 _NOTES = ("Everything is lost when the process ends.",)
 

@@ -4,14 +4,10 @@ This module reads no clock. Methods that need the time take it as an argument, i
 clock.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, field
 
 from ..common.commits import lease_lost
-
-__all__ = ["GrantedLease", "Leases"]
 
 
 @dataclass(slots=True)

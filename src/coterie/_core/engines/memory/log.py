@@ -1,7 +1,5 @@
 """The reference implementation of the `Log` port: one list of records for each partition."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -20,8 +18,6 @@ from ...ports.log import (
     validate_topic,
 )
 from .guarantees import LOG
-
-__all__ = ["MemoryLog"]
 
 
 @dataclass(slots=True, eq=False)

@@ -4,8 +4,6 @@ A commit is atomic because it awaits nothing between its first check and its las
 to one event loop and is not safe for use from several threads.
 """
 
-from __future__ import annotations
-
 import asyncio
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Iterable, Iterator
@@ -31,8 +29,6 @@ from ..common.commits import lease_lost, range_changed, stale_token, version_con
 from .guarantees import STORE
 from .leases import Leases
 from .watches import MemoryWatch
-
-__all__ = ["MemoryStore"]
 
 
 class MemoryStore:

@@ -1,14 +1,10 @@
 """The watches of a memory store: bounded buffers that fall back to a new snapshot."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from typing import Protocol
 
 from ...ports.store import ChangeBatch, Watch
-
-__all__ = ["MAX_BUFFERED_CHANGES", "MemoryWatch", "Watchable"]
 
 MAX_BUFFERED_CHANGES = 1024
 """The most changes that a watch buffers for a slow reader before it starts over with a snapshot."""

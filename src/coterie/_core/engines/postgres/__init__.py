@@ -15,8 +15,6 @@ are in `sql/tables.sql`.
 See docs/decisions: 6 (batches), 70 (polls and hints) and 96 (a run is a row).
 """
 
-from __future__ import annotations
-
 from ...ports.engine import EngineDescriptor
 
 __all__ = ["ENGINE"]

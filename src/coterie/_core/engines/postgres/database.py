@@ -1,7 +1,5 @@
 """Runs statements on pooled connections, retries them when that is safe, and tracks their outcome."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any
@@ -15,8 +13,6 @@ from .config import PostgresConfig
 from .connection import STUCK_S, error_of, has_become_read_only, read_only_error, tag_of, text_of
 from .pool import ConnectionPool
 from .scripts import in_schema
-
-__all__ = ["QUERIES_AT_ONCE", "AdHocQuery", "AlreadyApplied", "PostgresDatabase"]
 
 QUERIES_AT_ONCE = 3
 """The maximum number of concurrent queries. The other connections stay free for commits and renewals."""
@@ -221,7 +217,7 @@ class PostgresDatabase:
             if (error.sqlstate or "").startswith((*_DISCONNECTED, _READ_ONLY)):
                 connection.terminate()
             raise
-        except (OSError, asyncpg.InterfaceError, asyncpg.InternalClientError):
+        except OSError, asyncpg.InterfaceError, asyncpg.InternalClientError:
             connection.terminate()
             raise
         finally:

@@ -4,8 +4,6 @@ asyncpg sends every option that it does not know to the server, as a setting. So
 another client are dropped here. An option that demands security is never dropped: it is honoured or refused.
 """
 
-from __future__ import annotations
-
 import os
 import ssl
 from collections.abc import Mapping
@@ -14,8 +12,6 @@ from urllib.parse import SplitResult, quote, urlencode
 from ...errors import InvalidConfiguration
 from ...system.keepalives import LIBPQ_OPTIONS
 from ...system.libpq import pair_hosts
-
-__all__ = ["asyncpg_dsn"]
 
 _LIBPQ_TUNING = {
     "client_encoding",

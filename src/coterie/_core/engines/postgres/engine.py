@@ -1,7 +1,5 @@
 """Opens and closes the engine for PostgreSQL."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
@@ -25,8 +23,6 @@ from .pool import IDLE_CONNECTIONS, MAX_CONNECTIONS
 from .run_table import ALLOWED_CONNECTIONS, PostgresRunTable
 from .schema import check_sequences, inspect, prepare
 from .store import PostgresStore
-
-__all__ = ["PostgresEngine", "describe", "open_engine"]
 
 
 class PostgresEngine:

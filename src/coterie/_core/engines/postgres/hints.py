@@ -14,8 +14,6 @@ as *busy*. For one second, the clients that watch those folders poll without hin
 not woken. The changes from that second go into the next hint, for clients that missed the first one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import zlib
 from collections import Counter
@@ -27,8 +25,6 @@ from ...concurrency.background import cancel_and_wait, wait_at_most
 from ...errors import CoterieError
 from ...ports.entropy import Entropy
 from .database import PostgresDatabase
-
-__all__ = ["EVERYWHERE", "Hints", "checksum"]
 
 EVERYWHERE = "*"
 """Stands for all folders."""

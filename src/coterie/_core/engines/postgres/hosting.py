@@ -6,8 +6,6 @@ holder of these locks never waits for one of the application's rows, they cannot
 application's row locks.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 
@@ -22,8 +20,6 @@ from .operations import DescribeRun, Operation, pack, unpack
 from .participant import PostgresBranch
 from .scripts import in_schema
 from .session import RECALL, PostgresSession
-
-__all__ = ["Hosting"]
 
 # The branch takes a random advisory lock, and the engine checks whether it sees that lock. Only connections
 # to the same database on the same running server share advisory locks. A copy or a standby does not.

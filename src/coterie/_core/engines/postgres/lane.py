@@ -1,11 +1,9 @@
 """Group commit: operations that arrive while a transaction is in flight share the next one."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from ...errors import CoterieError, Outcome, Unavailable
 from ...ports.entropy import Entropy
@@ -13,10 +11,6 @@ from ..common.batching import Batcher
 from .database import AlreadyApplied, PostgresDatabase
 from .scripts import in_schema
 from .session import RECALL, PostgresSession
-
-__all__ = ["BatchLane", "BatchResponse"]
-
-O = TypeVar("O")  # noqa: E741 - an operation
 
 BatchResponse = Sequence[Any]
 """The response row of a batch. Its first two columns hold a code and a number for each operation.
@@ -27,7 +21,7 @@ The server records only these two columns, so any others are missing if the orig
 _CLOSE_S = 2.0
 
 
-class BatchLane(Generic[O]):
+class BatchLane[O]:
     """Sends batches of operations, one at a time, and applies each batch exactly once.
 
     `pack` returns the statement for a batch and its parameters, except for the first two, which are the

@@ -10,8 +10,6 @@ loop can take a second. An ordinary renewal waits for its batch and for a connec
 and again. The statement here is a single message on a connection that is already open.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection
 from dataclasses import replace
@@ -23,8 +21,6 @@ from ...errors import CoterieError, Unavailable
 from .config import PostgresConfig
 from .connection import connect, text_of
 from .scripts import in_schema
-
-__all__ = ["SessionLifeline"]
 
 _LOCK = "SELECT pg_advisory_lock(coterie.lock_id('node', $1))"
 _FREE = """
@@ -90,7 +86,7 @@ class SessionLifeline:
                 return
             try:
                 await self._connection.execute(statement, timeout=_TIMEOUT_S)
-            except (asyncpg.SerializationError, asyncpg.QueryCanceledError, asyncpg.LockNotAvailableError):
+            except asyncpg.SerializationError, asyncpg.QueryCanceledError, asyncpg.LockNotAvailableError:
                 pass  # The session is intact, and must keep its lock.
             except _ERRORS:
                 self.close()

@@ -9,8 +9,6 @@ Functions and procedures hold no data, so they are replaced by the current ones.
 
 # ruff: noqa: S608 - the statements are put together from constants
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import math
@@ -27,8 +25,6 @@ from .config import PostgresConfig
 from .connection import connect, error_of
 from .schema import check_release, check_sequences, lock_key
 from .scripts import ROUTINES_REVISION, in_schema, read_routines, read_script
-
-__all__ = ["PostgresMigrations"]
 
 # The roles of the nodes need a new table as they need `kv`. Some databases do not give EXECUTE to PUBLIC, so
 # they could not call a new routine either. Routines run with the privileges of their caller, so this lets no

@@ -1,7 +1,5 @@
 """Lets a PostgreSQL database take part in an app's transactions, as a `Participant`."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
@@ -15,8 +13,6 @@ from ...ports.usage import Usage
 from .config import PostgresConfig
 from .connection import connect_errors, open_connection
 from .database import PostgresDatabase
-
-__all__ = ["PostgresBranch", "PostgresParticipant"]
 
 _MAX_CONNECTIONS = 10
 """The maximum number of concurrent transactions per node. Others wait up to `operation_timeout_s`."""

@@ -5,8 +5,6 @@ grows while statements have to wait, and shrinks to two connections when they do
 more connections, statements take turns on the existing ones.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import Counter, deque
@@ -17,8 +15,6 @@ from ...errors import CoterieError, Outcome, Unavailable
 from ..common.shared import engine_closed, fail
 from .config import PostgresConfig
 from .connection import ConnectionCheck, connect
-
-__all__ = ["IDLE_CONNECTIONS", "MAX_CONNECTIONS", "ConnectionPool"]
 
 IDLE_CONNECTIONS = 2
 MAX_CONNECTIONS = 8

@@ -6,16 +6,12 @@ count up to a limit, costs the same however many runs other tasks have. Values a
 
 # ruff: noqa: S608 - the statements are put together from constants
 
-from __future__ import annotations
-
 import math
 
 import msgspec
 
 from ...ports.fingerprints import COMPARED_CHARS, HTTP_STATUS, ID, MAX_FINGERPRINTS, STATUS_CODE
 from ...ports.run_table import RowFilter
-
-__all__ = ["COUNT_UP_TO", "LATEST", "SAMPLE", "Search"]
 
 _HAS_ERROR_TYPE = "right('.builtins.' || error_type, length({0}::text) + 1) = '.' || {0}"
 _HAS_ARGUMENT = (

@@ -1,7 +1,5 @@
 """The `RunTable` port on PostgreSQL. The claims are in `sql/routines/runs.sql`."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Awaitable, Callable
@@ -39,8 +37,6 @@ from .poller import Poller
 from .run_search import COUNT_UP_TO, LATEST, SAMPLE, Search
 from .scripts import HAS_PARENT_REVISION, in_schema
 from .store import PostgresStore
-
-__all__ = ["ALLOWED_CONNECTIONS", "PostgresRunTable"]
 
 _CLAIMED = """
 SELECT key, record, version, lease FROM coterie.run_rows WHERE app = $1 AND owner = $2 AND note = $3

@@ -1,7 +1,5 @@
 """Checks the server when the engine opens, and creates the schema."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 
@@ -12,8 +10,6 @@ from .config import PostgresConfig
 from .database import PostgresDatabase
 from .guarantees import DurabilitySettings
 from .scripts import FORMAT, MIN_ROUTINES_REVISION, PREVIOUS_REVISION, in_schema, read_routines, read_script
-
-__all__ = ["check_release", "check_sequences", "inspect", "lock_key", "prepare"]
 
 _SETTINGS = """
 SELECT current_setting('server_version_num')::int AS version, current_setting('server_encoding') AS encoding,

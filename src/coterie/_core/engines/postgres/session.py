@@ -6,8 +6,6 @@ later ones. After that, the responses can safely be deleted. No row is ever upda
 the server retains all versions of a row, and each commit would have to read them all.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -15,8 +13,6 @@ from typing import Any
 
 from ...errors import CoterieError, Outcome
 from ...ports.entropy import Entropy
-
-__all__ = ["RECALL", "PostgresSession", "Query"]
 
 Query = Callable[..., Awaitable[list[Any]]]
 """A function that runs a statement with parameters in the engine's schema, and returns the rows."""

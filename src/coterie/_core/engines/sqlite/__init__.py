@@ -14,8 +14,6 @@ Read `member.py` first for the two roles, then `writer.py` and `batch.py` for th
 See docs/decisions: 2 (one writer).
 """
 
-from __future__ import annotations
-
 from ...ports.engine import EngineDescriptor
 
 __all__ = ["ENGINE"]

@@ -4,8 +4,6 @@ Each operation is checked before it writes, so a rejected operation changes noth
 rest of the batch. If the transaction itself fails, none of the batch is applied.
 """
 
-from __future__ import annotations
-
 import functools
 import sqlite3
 from collections.abc import Callable, Iterator, Sequence
@@ -34,8 +32,6 @@ from .operations import (
     Trim,
     failed,
 )
-
-__all__ = ["Applied", "Applier"]
 
 _PUT = (
     "INSERT INTO kv VALUES {} ON CONFLICT (key) DO UPDATE"

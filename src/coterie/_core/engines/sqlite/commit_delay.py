@@ -9,11 +9,7 @@ for it less often.
 This module is pure logic. `Writer` runs the timer.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
-
-__all__ = ["CommitDelay"]
 
 _MAX_SKIPS = 64
 """The most times in a row that the writer answers a slow process without waiting for it."""

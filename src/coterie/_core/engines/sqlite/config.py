@@ -1,7 +1,5 @@
 """The SQLite engine's URL format and limits."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Literal
 from urllib.parse import unquote
@@ -12,8 +10,6 @@ from ...errors import InvalidConfiguration
 from ...ports.engine import mask_url
 from ...ranges import check_fields
 from ..common.urls import as_fields, options_of, split_url
-
-__all__ = ["SqliteConfig"]
 
 
 class SqliteConfig(msgspec.Struct, frozen=True, kw_only=True):

@@ -4,8 +4,6 @@ A frame is a 32-bit length followed by a msgpack array. Both ends run the same v
 machine and as the same user. No other user can open the socket.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import cast
 
@@ -15,18 +13,6 @@ from ...codec.frames import PREFIX, FrameSplitter
 from ...concurrency.forks import own_descriptor, return_to_children
 from ...errors import ProtocolError, TooLarge
 from .operations import Operation, Result
-
-__all__ = [
-    "JoinSession",
-    "Message",
-    "MessageSocket",
-    "Notification",
-    "Results",
-    "Resync",
-    "Submit",
-    "Subscribe",
-    "Subscribed",
-]
 
 _MAX_FRAME_BYTES = 256 * 1024 * 1024  # A commit of 128 values of 1 MiB fits.
 
@@ -114,7 +100,7 @@ class MessageSocket(asyncio.Protocol):
         try:
             for frame in self._splitter.feed(data):
                 self.received(_decode(frame))
-        except (msgspec.DecodeError, ProtocolError):
+        except msgspec.DecodeError, ProtocolError:
             self.abort()  # A follower sends its pending operations again on its next connection.
 
     def connection_lost(self, exc: Exception | None) -> None:

@@ -1,7 +1,5 @@
 """Opens and closes the SQLite engine."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 from collections.abc import Iterable
@@ -18,8 +16,6 @@ from .log import SqliteLog
 from .member import WriterCandidate
 from .schema import OpenFile, connect
 from .store import SqliteStore
-
-__all__ = ["SqliteEngine", "open_engine"]
 
 
 class SqliteEngine:

@@ -1,7 +1,5 @@
 """The connection of a follower to the leader."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 
@@ -20,8 +18,6 @@ from .connection import (
 )
 from .notifier import Notifier
 from .operations import Operation, Result, failed
-
-__all__ = ["Follower"]
 
 
 class Follower(MessageSocket):

@@ -1,15 +1,11 @@
 """What the SQLite engine guarantees for each value of its `synchronous` option."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from ...ports.engine import Guarantees
 from ...ports.guarantees import Consistency, Durability, SharingScope
 from ...ports.log import LogGuarantees
 from ...ports.store import StoreGuarantees
-
-__all__ = ["CONFIGURATIONS", "guarantees"]
 
 _NOTES = ("All processes are on one machine; the file must be on a local disk.",)
 

@@ -1,7 +1,5 @@
 """The leader: the process that holds the writer lock and writes for itself and its followers."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Callable
@@ -25,8 +23,6 @@ from .connection import (
 from .operations import Expire, FailedOperation, Result, failed, overloaded
 from .sessions import decode_results
 from .writer import Writer
-
-__all__ = ["WriteLeader"]
 
 _CLOSING_S = 1.0
 """How long followers may take to read the last results when the leader closes."""

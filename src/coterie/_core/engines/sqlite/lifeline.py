@@ -1,7 +1,5 @@
 """The `Lifeline` on SQLite: each node locks a file, and the kernel releases the lock when the node dies."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 from collections.abc import Collection
@@ -10,8 +8,6 @@ from pathlib import Path
 
 from ...concurrency.forks import keep_from_children, return_to_children
 from ...errors import Unavailable
-
-__all__ = ["FileLifeline"]
 
 
 class FileLifeline:

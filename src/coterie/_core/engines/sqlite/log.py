@@ -1,7 +1,5 @@
 """The `Log` port on SQLite."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 from collections.abc import Sequence
@@ -26,8 +24,6 @@ from ..common.log import BaseLog
 from .member import WriterCandidate
 from .operations import Append, CreateTopic, DeleteTopic, Trim
 from .schema import OpenFile, translate_error
-
-__all__ = ["SqliteLog"]
 
 _BOUNDS = (
     "SELECT id, partitions, first, next FROM topics"

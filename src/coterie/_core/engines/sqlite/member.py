@@ -1,7 +1,5 @@
 """A process's role among those that share a database file: the one leader, or a follower."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os
@@ -24,8 +22,6 @@ from .notifier import Notifier
 from .operations import Operation, Result, overloaded, resolve
 from .schema import OpenFile, make_folder
 from .writer_thread import WriterThread
-
-__all__ = ["WriterCandidate", "boot_id"]
 
 _log = logging.getLogger("coterie.sqlite")
 _TICK_S = 0.25
@@ -305,7 +301,7 @@ class WriterCandidate:
                 _, follower = await self._loop.create_unix_connection(
                     lambda: Follower(self._session, self.notifier, self._finish), address
                 )
-        except (FileNotFoundError, ConnectionError):
+        except FileNotFoundError, ConnectionError:
             return False
         self._follower = follower
         self._in_flight.clear()

@@ -1,13 +1,9 @@
 """Tells `coterie migrate` whether a SQLite engine exists, without creating its file."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from ...ports.engine import SchemaPlan
 from .config import SqliteConfig
-
-__all__ = ["SqliteMigrations"]
 
 
 class SqliteMigrations:

@@ -1,14 +1,10 @@
 """Notifies this process's watches and waiting log readers of commits made by any process."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from ...ports.store import Change
 from ..common.feed import Feed
 from ..common.waiters import Waiters
-
-__all__ = ["Notifier"]
 
 
 class Notifier:

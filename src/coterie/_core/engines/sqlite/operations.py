@@ -1,7 +1,5 @@
 """The writer's operations and their results. The leader and its followers use the same types."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any
@@ -11,25 +9,6 @@ import msgspec
 from ...errors import CoterieError, Outcome, Overloaded, error_of_code
 from ...ports.log import Record
 from ...ports.store import Commit
-
-__all__ = [
-    "Append",
-    "CreateTopic",
-    "DeleteTopic",
-    "DoCommit",
-    "Expire",
-    "FailedOperation",
-    "GrantLease",
-    "Operation",
-    "Renew",
-    "Request",
-    "Result",
-    "Revoke",
-    "Trim",
-    "failed",
-    "overloaded",
-    "resolve",
-]
 
 
 class DoCommit(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=0):

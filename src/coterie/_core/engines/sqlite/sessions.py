@@ -6,15 +6,11 @@ the same transaction as the operations. So nothing is applied twice, and no outc
 (exactly-once RPC as in Ongaro's thesis on Raft, section 6.3).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 
 import msgspec
 
 from .operations import Request, Result
-
-__all__ = ["SessionLog", "decode_results"]
 
 _MAX_SESSIONS = 10_000
 """The maximum number of sessions in memory. Beyond it, the least recently used are evicted."""

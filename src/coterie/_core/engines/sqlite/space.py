@@ -1,13 +1,9 @@
 """Returns the disk space of deleted entries to the file system, by incremental vacuum."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 import threading
 from contextlib import suppress
-
-__all__ = ["SpaceReclaimer"]
 
 _PAUSE_S = 1.0
 """The delay between a write and the check for free pages. Writes during the delay share one check."""

@@ -1,7 +1,5 @@
 """The `Store` port on SQLite."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 from collections.abc import Callable
@@ -14,8 +12,6 @@ from ..common.store import BaseStore
 from .member import WriterCandidate
 from .operations import DoCommit, GrantLease, Renew, Revoke
 from .schema import OpenFile, connect, translate_error
-
-__all__ = ["SqliteStore"]
 
 Execute = Callable[..., sqlite3.Cursor]
 

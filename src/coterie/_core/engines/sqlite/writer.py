@@ -1,7 +1,5 @@
 """Group commit: operations that arrive during a transaction share the next one."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import sqlite3
@@ -21,8 +19,6 @@ from .operations import Request, Result, failed
 from .schema import OpenFile, connect, translate_error
 from .sessions import SessionLog
 from .space import SpaceReclaimer
-
-__all__ = ["Writer"]
 
 _DELAY_S = 0.001
 """How long a transaction waits for processes that were just answered; see `commit_delay`."""

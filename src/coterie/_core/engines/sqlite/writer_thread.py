@@ -4,14 +4,11 @@ That way the leader keeps writing for its followers even while the application's
 instance by a synchronous call.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import deque
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
-from typing import TypeVar
 
 from ...concurrency.native import new_loop, start_thread
 from ...concurrency.threads import run_in_own_thread
@@ -23,10 +20,7 @@ from .lock import WriterLock
 from .operations import Operation, Result, overloaded, resolve
 from .schema import prepare
 
-__all__ = ["WriterThread"]
-
 _log = logging.getLogger("coterie.sqlite")
-T = TypeVar("T")
 
 _MAX_COMPLETED = 1024
 """The most transactions queued for the main event loop. Beyond that, the watches resync instead."""
@@ -174,7 +168,7 @@ class WriterThread:
         self._thread_loop.call_soon_threadsafe(self._thread_loop.stop)
         await run_in_own_thread(self._join_thread)
 
-    def _call(self, work: Coroutine[object, object, T]) -> asyncio.Future[T]:
+    def _call[T](self, work: Coroutine[object, object, T]) -> asyncio.Future[T]:
         return asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, self._thread_loop))
 
     # On the leader's thread

@@ -1,7 +1,5 @@
 """The addresses that a node advertises, which may differ from those that it listens on."""
 
-from __future__ import annotations
-
 import ipaddress
 import re
 import socket
@@ -10,8 +8,6 @@ from pathlib import Path
 
 from ...errors import InvalidConfiguration
 from ...ports.engine import mask_url
-
-__all__ = ["advertised", "advertised_http", "is_loopback", "parse_advertise", "this_machine"]
 
 _HOST_AND_PORT = r"(?:\[([0-9A-Fa-f:.]+)\]|((?:[\w-]{1,63}\.)*[\w-]{1,63}\.?))(?::(\d{1,5}))?"
 

@@ -1,7 +1,5 @@
 """The `manage.py coterie` command, which runs Coterie's command line for the project's app."""
 
-from __future__ import annotations
-
 import os
 import sys
 from argparse import REMAINDER
@@ -12,8 +10,6 @@ from django.core.management import BaseCommand, CommandParser
 from coterie._ops.cli.main import main
 
 from ...project import SIMULATED, TARGET
-
-__all__ = ["Command"]
 
 
 class Command(BaseCommand):

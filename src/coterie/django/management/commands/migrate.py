@@ -1,7 +1,5 @@
 """Makes `migrate --check` and `--plan` include the engine. Those options send no `pre_migrate` signal."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -10,8 +8,6 @@ from django.apps import apps
 from django.core.management import BaseCommand, find_commands, load_command_class
 
 from ...upgrading import pending_in_engine
-
-__all__ = ["Command"]
 
 
 def _overridden_command() -> type[BaseCommand]:

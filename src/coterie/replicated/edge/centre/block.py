@@ -1,7 +1,5 @@
 """The block that lets a centre node serve edges. It runs if `edge_maps` is set."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Generator, Iterable, Mapping
 from contextlib import contextmanager
@@ -14,8 +12,6 @@ from coterie.errors import Overloaded
 from .registry import EDGES
 from .session import EdgeSession
 from .state import Centre
-
-__all__ = ["CentreBlock"]
 
 MAX_PER_PRINCIPAL = 8
 
@@ -35,7 +31,7 @@ class CentreBlock(Block):
         EDGES.answer(runtime, lambda _: [each.record for each in self._sessions if each.record.name])
 
     @contextmanager
-    def admit(self, session: EdgeSession, end: Callable[[], None]) -> Generator[None, None, None]:
+    def admit(self, session: EdgeSession, end: Callable[[], None]) -> Generator[None]:
         """Register an edge's session, or raise `Overloaded`. `end` is called when the node shuts down."""
         who = session.who
         principal = session.record.principal

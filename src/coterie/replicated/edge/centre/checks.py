@@ -1,10 +1,8 @@
 """The centre's authorization and validation of an edge's requests and uploads. No I/O."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -16,10 +14,6 @@ from ...crdt import CrdtEntries, Kind, paths
 from ...merged.access.maps import MAX_KEY_BYTES
 from ...merged.state.patches import Patch, Spans
 from ..shared.protocol import MAX_UPDATE_ENTRIES
-
-__all__ = ["admit", "check_kind", "check_upload", "check_value", "served"]
-
-T = TypeVar("T")
 
 MAX_VALUE_BYTES = 8 * 1024 * 1024
 """The maximum size of a value after an upload, so that it fits into a message between centre nodes."""
@@ -36,7 +30,7 @@ _TYPES = {
 _skip_value = msgspec.msgpack.Decoder(msgspec.Raw).decode
 
 
-def served(maps: Mapping[str, T], name: str) -> T:
+def served[T](maps: Mapping[str, T], name: str) -> T:
     """Return the map `name`, or raise `PermissionDenied`."""
     if name not in maps:
         hint = "add it to --edge-maps there, and declare it with the same consistency on both sides"

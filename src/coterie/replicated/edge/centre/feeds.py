@@ -1,7 +1,5 @@
 """Change feeds on a centre node: for each connected edge, the keys changed since its last sync."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator
 
@@ -25,8 +23,6 @@ from ..shared.protocol import (
 )
 from ..shared.ranges import Digests
 from .quotas import QuotaUsage
-
-__all__ = ["EdgeFeed", "Feeds"]
 
 MAX_BEHIND_KEYS = 20_000
 

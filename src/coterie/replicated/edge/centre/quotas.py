@@ -1,22 +1,16 @@
 """How much of a centre node's memory and time the edges of one principal may take."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Coroutine, Generator, Iterable
 from functools import partial
 from types import coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 from ...crdt import CrdtEntries, tree, unpack
 from ...merged.state.changes import ReplicaState
 from ...merged.state.patches import Entry
 from ..shared.protocol import FIRST_WRITER
-
-__all__ = ["QuotaUsage", "TimeBudget", "sizes"]
-
-T = TypeVar("T")
 
 SHARE = 0.1
 """The part of a node's time that one principal gets on average."""
@@ -93,7 +87,7 @@ class TimeBudget:
         )
 
     @coroutine
-    def metered(self, work: Coroutine[Any, Any, T]) -> Generator[object, object, T]:
+    def metered[T](self, work: Coroutine[Any, Any, T]) -> Generator[object, object, T]:
         """Await `work`, and charge the time for which it runs, but not the time for which it waits."""
         step: Callable[[], object] = partial(work.send, None)
         while True:

@@ -1,13 +1,10 @@
 """The registry of edges in the centre's Store: the owner of each writer id, and each edge's last status."""
 
-from __future__ import annotations
-
 import asyncio
 import hmac
 from collections import defaultdict
 from collections.abc import Set
 from contextlib import suppress
-from typing import TypeVar
 
 import msgspec
 
@@ -22,10 +19,6 @@ from coterie._core.storage.table import Table
 from coterie.errors import Conflict, PermissionDenied, Unavailable
 
 from ...merged.peers.messenger import digest_of
-
-__all__ = ["EDGES", "EdgeRecord", "EdgeRegistry", "known_edges"]
-
-T = TypeVar("T")
 
 _MAX_LOOKUPS = 20
 _FORGET_AFTER_S = 90 * 86400.0
@@ -95,7 +88,7 @@ class EdgeRegistry:
         identity = self._owners[writer] = owner.identity
         self._writers[identity].add(writer)
 
-    async def _create(self, table: Table[T], key: str, value: T, who: Principal | None, limit: int) -> T:
+    async def _create[T](self, table: Table[T], key: str, value: T, who: Principal | None, limit: int) -> T:
         """Write `key` unless it exists, count it towards the `limit` of `who`, and return its value."""
         counter = str(digest_of(_identity(who)))
         async for _ in Attempts(self._ports.entropy):

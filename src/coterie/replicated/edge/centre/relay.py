@@ -1,7 +1,5 @@
 """The centre's handlers for an edge's reads, scans and writes of strong maps."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from coterie import StrongMap
@@ -12,8 +10,6 @@ from coterie._core.ports.store import Entry, Page
 from coterie.errors import InvalidArgument, Unsupported
 
 from ..shared.protocol import BATCH_BYTES, Read, Scan, StrongWrite
-
-__all__ = ["read", "scan", "write"]
 
 _PAGE_KEYS = 50
 

@@ -1,7 +1,5 @@
 """`/edge`: the WebSocket over which edge nodes sync. See docs/how-to/replication/edge.md."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 
@@ -17,8 +15,6 @@ from coterie.errors import InvalidArgument, NotFound, PermissionDenied, Unavaila
 from ..settings import EdgeSettings
 from .block import CentreBlock
 from .session import EdgeSession
-
-__all__ = ["serve_edge"]
 
 
 class _AsgiLink:

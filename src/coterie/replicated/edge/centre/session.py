@@ -1,13 +1,11 @@
 """`EdgeSession`: a centre node answers one edge. It trusts nothing that the edge sends."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncGenerator, Awaitable, Coroutine
 from contextlib import ExitStack
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -54,12 +52,6 @@ from .feeds import EdgeFeed
 from .quotas import sizes
 from .registry import EdgeRecord
 from .state import Centre
-
-__all__ = [
-    "EdgeSession",
-]
-
-T = TypeVar("T")
 
 _log = logging.getLogger("coterie.edge")
 
@@ -129,7 +121,7 @@ class EdgeSession:
         if self.record.name:
             self._centre.remember(self.record, self.who, self._limits.max_edge_writers)
 
-    def _metered(self, work: Coroutine[Any, Any, T]) -> Awaitable[T]:
+    def _metered[T](self, work: Coroutine[Any, Any, T]) -> Awaitable[T]:
         return work if self._throttle is None else self._throttle.metered(work)
 
     def _count(self, sent: int, received: int) -> None:
@@ -153,7 +145,7 @@ class EdgeSession:
         failure.traceback = ""
         return failure
 
-    async def _notifications(self, request: Request) -> AsyncGenerator[bytes, None]:
+    async def _notifications(self, request: Request) -> AsyncGenerator[bytes]:
         """Yield a notification when the centre has changes for the edge, at most once between two syncs."""
         if request.target != SYNC or request.body or request.metadata:
             raise Unsupported(_ONLY_MAPS)

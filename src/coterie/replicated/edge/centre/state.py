@@ -1,7 +1,5 @@
 """`Centre`: the state that all edge sessions on one centre node share."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from contextlib import suppress
@@ -20,8 +18,6 @@ from ..shared.subscriptions import check_syncable
 from .feeds import Feeds
 from .quotas import TimeBudget
 from .registry import EdgeRecord, EdgeRegistry
-
-__all__ = ["Centre"]
 
 _MAX_UNSAVED = 20_000
 

@@ -1,11 +1,9 @@
 """Map operations on an edge: eventual maps use the local copy, and strong maps call the centre."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator
 from contextlib import closing
-from typing import Any, NoReturn, Self, TypeVar
+from typing import Any, NoReturn, Self
 
 from coterie._core.kernel.operations import Operations
 from coterie._core.kernel.runtime import Runtime
@@ -36,10 +34,6 @@ from ..shared.protocol import (
 from ..shared.subscriptions import check_syncable
 from .client import Edge
 from .disk import EdgeDisk
-
-__all__ = ["CentreOnly", "CentreStore", "EdgeAccess", "centre_only"]
-
-T = TypeVar("T")
 
 _MAX_UPDATE_BYTES = 512 * 1024
 """The maximum size of one update on an edge, chosen so that an upload fits into one Log record."""
@@ -127,12 +121,12 @@ class EdgeAccess:
             await self._sync(Outcome.UNKNOWN)
         return written
 
-    async def scan(self, mapping: MergedMap[Any], prefix: str, *, fresh: bool) -> AsyncGenerator[Row, None]:
+    async def scan(self, mapping: MergedMap[Any], prefix: str, *, fresh: bool) -> AsyncGenerator[Row]:
         await self.read(mapping, prefix, fresh=fresh)
         async for row in scan(self._log(mapping, prefix), prefix):
             yield row
 
-    async def watch(self, mapping: MergedMap[Any], prefix: str) -> AsyncGenerator[Row | None, None]:
+    async def watch(self, mapping: MergedMap[Any], prefix: str) -> AsyncGenerator[Row | None]:
         with closing(LocalFeed(self._log(mapping, prefix), prefix)) as feed:
             async for row in self.scan(mapping, prefix, fresh=False):
                 yield row
@@ -152,7 +146,7 @@ class CentreStore(CentreOnly):
         self._edge = edge
         self._name = name
 
-    async def _ask(self, request: Request, tp: type[T]) -> T:
+    async def _ask[T](self, request: Request, tp: type[T]) -> T:
         wait_s = engine_timeout_s()
         try:
             async with asyncio.timeout(wait_s):

@@ -1,7 +1,5 @@
 """The block that runs a node as an edge. It replaces every block that needs the centre's engine."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from functools import partial
@@ -35,8 +33,6 @@ from .client import Edge
 from .disk import EdgeDisk
 from .schedules import run_locally
 from .tls import tls_context
-
-__all__ = ["EdgeBlock"]
 
 
 class EdgeBlock(Block):

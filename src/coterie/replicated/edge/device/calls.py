@@ -1,7 +1,5 @@
 """Calls from an edge to the centre's services and actors, sent as ordinary HTTP requests."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping, Sequence
 from http import HTTPStatus
@@ -33,8 +31,6 @@ from .client import Edge
 
 if TYPE_CHECKING:
     from .http import Gateways, Response
-
-__all__ = ["CentreRoute"]
 
 
 class CentreRoute(CentreOnly):

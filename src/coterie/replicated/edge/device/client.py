@@ -1,7 +1,5 @@
 """The client that keeps an edge node in sync with the centre whenever the centre is reachable."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math
@@ -41,8 +39,6 @@ from ..shared.protocol import (
 from .connection import CentreConnection, connect
 from .copy import Copy
 from .disk import EdgeDisk
-
-__all__ = ["Edge", "EdgeStatus", "edge_of", "this_edge"]
 
 _log = logging.getLogger("coterie.edge")
 _START_S = 2.0

@@ -1,11 +1,8 @@
 """`CentreConnection`: the requests of an edge to one centre node."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Iterable
 from contextlib import asynccontextmanager, suppress
-from typing import TypeVar
 
 import msgspec
 
@@ -38,15 +35,11 @@ from ..shared.protocol import (
 from ..shared.ranges import EVERYTHING, Digests
 from .copy import Copy
 
-__all__ = ["CentreConnection", "connect"]
-
-T = TypeVar("T")
-
 
 @asynccontextmanager
 async def connect(
     links: TcpLinks, settings: EdgeSettings, url: str, traffic: Traffic, changed: asyncio.Event
-) -> AsyncGenerator[CentreConnection, None]:
+) -> AsyncGenerator[CentreConnection]:
     """Connect to a centre node. `changed` is set when the node has changes, or the connection breaks."""
     from .websocket import dial  # aiohttp takes long to load.
 
@@ -77,7 +70,7 @@ class CentreConnection:
         self._channel = channel
         self._request_lock = asyncio.Lock()
 
-    async def ask(self, request: Request, tp: type[T]) -> T:
+    async def ask[T](self, request: Request, tp: type[T]) -> T:
         """Send a request to the centre, and return the reply or raise the centre's error."""
         body = msgspec.msgpack.encode(request)
         if len(body) > MAX_BODY_BYTES:

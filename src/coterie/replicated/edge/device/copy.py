@@ -10,8 +10,6 @@ keys were seen and deleted. So an edge keeps numbers only for its own writers. F
 The edge uploads the difference between mirror and value, so it needs no queue of changes.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from itertools import groupby
@@ -27,8 +25,6 @@ from ...merged.state.changes import ReplicaChange
 from ...merged.state.durable import Durable, JournalChanges
 from ...merged.state.patches import Entry, Patch
 from ..shared.protocol import BATCH_BYTES, ENTRY_BYTES, MAX_SPANS, Horizon, SyncRequest
-
-__all__ = ["Copy"]
 
 _MIRROR = "~"
 """The storage key prefix of the centre's last known state of a key. No map name starts with it."""
@@ -181,7 +177,7 @@ class Copy:
                 due = True
             waiting = {each for each in removed - theirs - gone if not written.covers(each[1:3])}
             new = (theirs - removed) | unsent | resets, theirs, waiting
-            patches += filter(None, map(Patch.between, stored_keys, (value, former, held), new))
+            patches += filter(None, map(Patch.between, stored_keys, (value, former, held), new, strict=False))
         if patches:
             await self._patch(patches, author)
         return due

@@ -1,7 +1,5 @@
 """`EdgeDisk`: an edge's local copies of maps, and the writer id of its updates."""
 
-from __future__ import annotations
-
 import msgspec
 
 from coterie._core.codec.records import record_decoder
@@ -15,8 +13,6 @@ from ..settings import EdgeSettings, edge_directory
 from ..shared.protocol import FIRST_WRITER, Park
 from ..shared.subscriptions import subscriptions
 from .copy import Copy
-
-__all__ = ["EdgeDisk"]
 
 _read_parked = record_decoder(Park, "the parked writer of an edge")
 

@@ -1,26 +1,19 @@
 """The HTTP requests of an edge to the gateway of the centre, with aiohttp's client."""
 
-from __future__ import annotations
-
 import io
+import ssl
 from collections.abc import Mapping
 from typing import NamedTuple
-
-from ..settings import EdgeSettings
-from .connection import CentreConnection
-from .proxy import proxy_for
-from .tls import tls_context
-
-__all__ = ["Gateways", "Response"]
-
-
-import ssl
 
 import aiohttp
 
 from coterie.errors import Outcome, TooLarge, Unavailable
 
+from ..settings import EdgeSettings
 from ..shared.protocol import MAX_REPLY_BYTES
+from .connection import CentreConnection
+from .proxy import proxy_for
+from .tls import tls_context
 
 _CONNECT_S = 15.0
 _NOT_CONNECTED = (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError, aiohttp.ClientHttpProxyError)

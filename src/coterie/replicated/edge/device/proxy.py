@@ -1,7 +1,5 @@
 """The forward proxy through which an edge reaches the centre, as the environment names it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from urllib.parse import unquote, urlsplit
@@ -11,8 +9,6 @@ import aiohttp
 
 from coterie._core.kernel.settings.addresses import is_loopback
 from coterie.errors import Outcome, Unavailable
-
-__all__ = ["ForwardProxy", "proxy_for"]
 
 
 @dataclass(frozen=True)

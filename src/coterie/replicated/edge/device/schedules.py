@@ -1,7 +1,5 @@
 """Runs scheduled functions directly on an edge, where durable tasks and workflows are not available."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from functools import partial
@@ -17,8 +15,6 @@ from coterie._core.ports.context import CURRENT, Call
 from coterie._core.schedules.policy import ScheduleRecord, TickRecord, TickStatus
 from coterie._core.schedules.runner import ScheduleRunner
 from coterie._core.schedules.schedule import Schedule
-
-__all__ = ["run_locally"]
 
 _log = logging.getLogger("coterie.schedules")
 
@@ -54,7 +50,7 @@ class _LocalSchedule(Schedule):
         CURRENT.set(Call(self._runtime.name, self._runtime.bindings))
         try:
             await self._run(Tick(self.name, tick))
-        except (Exception, SystemExit, asyncio.CancelledError):
+        except Exception, SystemExit, asyncio.CancelledError:
             if is_cancelled():
                 raise
             _log.exception("the schedule %r failed, and an edge node does not retry a tick", self.name)

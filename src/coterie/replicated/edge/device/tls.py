@@ -1,15 +1,11 @@
 """The TLS context with which an edge verifies the centre and presents its client certificate."""
 
-from __future__ import annotations
-
 import ssl
 
 from coterie._core.ports.tls import strict_tls
 from coterie.errors import InvalidConfiguration
 
 from ..settings import EdgeSettings
-
-__all__ = ["tls_context"]
 
 
 def tls_context(settings: EdgeSettings) -> ssl.SSLContext:

@@ -1,7 +1,5 @@
 """The outbound connection of an edge: a WebSocket of aiohttp's client."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import AsyncGenerator
@@ -18,15 +16,13 @@ from ..shared.protocol import MAX_REPLY_BYTES
 from .proxy import proxy_for
 from .tls import tls_context
 
-__all__ = ["dial"]
-
 _CONNECT_S = 15.0
 _CLOSE_S = 0.5
 _MAX_PROBLEM_BYTES = 4096
 
 
 @asynccontextmanager
-async def dial(settings: EdgeSettings, url: str) -> AsyncGenerator[Link, None]:
+async def dial(settings: EdgeSettings, url: str) -> AsyncGenerator[Link]:
     """Connect to the gateway at `url`. Raises `PermissionDenied` or `Unavailable`.
 
     Each connection reads the certificates again, so they can be rotated without a restart.

@@ -1,14 +1,10 @@
 """`Deflated`: a link that compresses its messages, and counts their bytes."""
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Callable
 
 from coterie._core.ports.wire import Link
 from coterie.errors import ProtocolError, TooLarge
-
-__all__ = ["Deflated"]
 
 
 class Deflated:

@@ -4,10 +4,8 @@ The requests below go to the target `SYNC`, one at a time. The stream of that na
 centre has changes for it. Service calls do not use this connection, but plain HTTP.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
-from typing import Annotated, Any, TypeAlias
+from typing import Annotated, Any
 
 import msgspec
 from msgspec import Meta
@@ -16,42 +14,6 @@ from coterie._core.telemetry.metrics import Family, counters, gauge
 from coterie.errors import ProtocolError
 
 from ...merged.state.patches import Patch
-
-__all__ = [
-    "BATCH_BYTES",
-    "ENTRY_BYTES",
-    "FIRST_WRITER",
-    "HEARTBEAT_S",
-    "MAX_BODY_BYTES",
-    "MAX_FOLLOWED",
-    "MAX_RANGES",
-    "MAX_REPLY_BYTES",
-    "MAX_REQUEST_BYTES",
-    "MAX_SPANS",
-    "MAX_UPDATE_ENTRIES",
-    "SILENCE_S",
-    "SYNC",
-    "Compare",
-    "EdgeHello",
-    "EdgePing",
-    "EdgeWelcome",
-    "Fetch",
-    "Fetched",
-    "Horizon",
-    "Park",
-    "Range",
-    "Read",
-    "Request",
-    "Resume",
-    "Scan",
-    "StrongWrite",
-    "SubscribedMap",
-    "SyncReply",
-    "SyncRequest",
-    "Traffic",
-    "decode",
-    "printable",
-]
 
 FIRST_WRITER = 2**62
 """Edges draw their writer ids from here upwards, and nodes below. So an edge cannot write as a node."""
@@ -74,15 +36,15 @@ SILENCE_S = 60
 """How long an edge waits for an answer."""
 SYNC = "_"
 
-Number: TypeAlias = Annotated[int, Meta(ge=0, le=2**48)]
-Writer: TypeAlias = Annotated[int, Meta(ge=1, le=2**63 - 1)]
-EdgeWriter: TypeAlias = Annotated[int, Meta(ge=FIRST_WRITER, le=2**63 - 1)]
-Key: TypeAlias = Annotated[str, Meta(max_length=2048)]
-Followed: TypeAlias = Annotated[list[Writer], Meta(max_length=MAX_FOLLOWED)]
+Number = Annotated[int, Meta(ge=0, le=2**48)]
+Writer = Annotated[int, Meta(ge=1, le=2**63 - 1)]
+EdgeWriter = Annotated[int, Meta(ge=FIRST_WRITER, le=2**63 - 1)]
+Key = Annotated[str, Meta(max_length=2048)]
+Followed = Annotated[list[Writer], Meta(max_length=MAX_FOLLOWED)]
 """The writers whose latest update numbers an edge requests, instead of the whole version vector."""
-Horizon: TypeAlias = tuple[int, int]
+type Horizon = tuple[int, int]
 """A position in a map's Log: its generation, which changes with a restore, and a record count."""
-Range: TypeAlias = tuple[Key, Key]
+Range = tuple[Key, Key]
 """The keys from the first one up to, but excluding, the second one. An empty second key means no bound."""
 
 
@@ -225,7 +187,7 @@ class StrongWrite(EdgeMessage, frozen=True, tag=9):
     expect: Annotated[int, Meta(ge=0, le=2**63 - 1)] | None
 
 
-Request: TypeAlias = (
+type Request = (
     EdgeHello | EdgePing | Compare | Fetch | SyncRequest | Park | Resume | Read | Scan | StrongWrite
 )
 

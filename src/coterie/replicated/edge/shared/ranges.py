@@ -4,8 +4,6 @@ This is range-based set reconciliation (Meyer, 2023). It needs no history, so th
 absent edge, and any centre node can answer.
 """
 
-from __future__ import annotations
-
 import asyncio
 from bisect import bisect_left
 from collections.abc import Iterable, Mapping
@@ -15,8 +13,6 @@ from operator import xor
 
 from ...crdt import CrdtEntries
 from .protocol import Range
-
-__all__ = ["EVERYTHING", "Digests"]
 
 EVERYTHING: Range = ("", "")
 _FANOUT = 8

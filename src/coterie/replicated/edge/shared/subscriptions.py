@@ -1,7 +1,5 @@
 """Checks which maps an edge may sync, and resolves the setting `sync` to key prefixes."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from coterie import StrongMap
@@ -10,8 +8,6 @@ from coterie.errors import InvalidConfiguration, Unsupported
 
 from ...merged.access.maps import MergedMap
 from ..settings import parse_sync
-
-__all__ = ["check_syncable", "subscriptions"]
 
 
 def check_syncable(mapping: MergedMap[Any] | StrongMap[Any]) -> None:

@@ -1,11 +1,9 @@
 """Routes a map operation to this node's replica or, in a client process, to the replica of some node."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from contextlib import aclosing
-from typing import Any, TypeAlias, TypeVar
+from typing import Any
 
 from coterie._core.cluster.members import MemberState, members_of
 from coterie._core.cluster.node_requests import PEER_SETTINGS_HINT, is_on_foreign_loopback
@@ -27,10 +25,7 @@ from .outbox import IdentifiedChange, ReplicaOutbox
 from .remote import RemoteReplica
 from .tokens import Dependencies
 
-__all__ = ["MergedBinding", "Source"]
-
-T = TypeVar("T")
-Source: TypeAlias = LocalReplica | RemoteReplica
+type Source = LocalReplica | RemoteReplica
 
 _AVOID_FAILED_S = 5.0
 """For this long after a node has failed to respond, a client tries the other nodes first."""
@@ -101,14 +96,14 @@ class MergedBinding:
 
         return await self._run(mapping, write, reads=False)
 
-    async def scan(self, mapping: MapSpec[Any], prefix: str, *, fresh: bool) -> AsyncGenerator[Row, None]:
+    async def scan(self, mapping: MapSpec[Any], prefix: str, *, fresh: bool) -> AsyncGenerator[Row]:
         """Yield the keys that start with `prefix`, in order."""
         source = await self._choose(mapping, fresh=fresh)
         async with aclosing(source.scan(mapping._log, prefix)) as rows:
             async for row in rows:
                 yield row
 
-    async def watch(self, mapping: MapSpec[Any], prefix: str) -> AsyncGenerator[Row | None, None]:
+    async def watch(self, mapping: MapSpec[Any], prefix: str) -> AsyncGenerator[Row | None]:
         """Yield all keys that start with `prefix`, then None, then each key that changes.
 
         The generator ends if changes may have been missed.
@@ -134,7 +129,9 @@ class MergedBinding:
 
         return await self._run(mapping, probe, reads=True)
 
-    async def _run(self, mapping: MapSpec[Any], work: Callable[[Source], Awaitable[T]], *, reads: bool) -> T:
+    async def _run[T](
+        self, mapping: MapSpec[Any], work: Callable[[Source], Awaitable[T]], *, reads: bool
+    ) -> T:
         """Call `work` with the local replica or, in a client, with each node in turn until one accepts."""
         if self._local is not None:
             return await work(self._local)
@@ -148,7 +145,7 @@ class MergedBinding:
             outcome = Outcome.NOT_APPLIED if reads else Outcome.UNKNOWN
             raise DeadlineExceeded("no node responded before the deadline", outcome=outcome) from None
 
-    async def _on_a_node(self, mapping: MapSpec[Any], work: Callable[[Source], Awaitable[T]]) -> T:
+    async def _on_a_node[T](self, mapping: MapSpec[Any], work: Callable[[Source], Awaitable[T]]) -> T:
         problems = list[Unavailable]()
         for node in self._nodes(mapping._log):
             try:

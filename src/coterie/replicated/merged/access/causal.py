@@ -4,14 +4,12 @@ All causal maps share one log, whose changes every replica applies in causal ord
 causally consistent by itself, and only a token that moves between replicas has to wait.
 """
 
-from __future__ import annotations
-
 import asyncio
 import copy
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from contextlib import aclosing
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -29,10 +27,6 @@ from .local import LocalReplica, Row
 from .outbox import ReplicaOutbox
 from .remote import RemoteReplica
 from .tokens import Dependencies
-
-__all__ = ["CausalAccess"]
-
-T = TypeVar("T")
 
 _RETRY_AFTER_S = 0.01
 """The retry delay on `NotHereYet`. It is short, because another node may already have the changes."""
@@ -79,7 +73,7 @@ class CausalAccess(MergedBinding):
         operation._needs = needs
         return operation
 
-    async def watch(self, mapping: MapSpec[Any], prefix: str) -> AsyncGenerator[Row | None, None]:
+    async def watch(self, mapping: MapSpec[Any], prefix: str) -> AsyncGenerator[Row | None]:
         async with aclosing(super().watch(mapping, prefix)) as rows:
             async for row in rows:
                 if self._frontier is not None:
@@ -87,7 +81,9 @@ class CausalAccess(MergedBinding):
                     self._needs.advance(self._frontier.dots(), self._needs.dots)  # A watch is never stale.
                 yield row
 
-    async def _run(self, mapping: MapSpec[Any], work: Callable[[Source], Awaitable[T]], *, reads: bool) -> T:
+    async def _run[T](
+        self, mapping: MapSpec[Any], work: Callable[[Source], Awaitable[T]], *, reads: bool
+    ) -> T:
         """Run `work` once a replica has caught up with the tokens."""
         frontier = self._frontier
         run = partial(super()._run, mapping, work, reads=reads)
@@ -112,7 +108,7 @@ class CausalAccess(MergedBinding):
             wait_s = min(wait_s, 0.9 * (deadline - now))
         return now + wait_s
 
-    async def _run_remotely(self, work: Callable[[], Awaitable[T]], until: float) -> T:
+    async def _run_remotely[T](self, work: Callable[[], Awaitable[T]], until: float) -> T:
         """Retry a client's operation while all nodes are behind its tokens, up to the time `until`.
 
         A node refuses at once instead of waiting, because the next node may have the changes.
@@ -139,7 +135,7 @@ class CausalAccess(MergedBinding):
     def _remote(self, node: Contact) -> RemoteReplica:
         return RemoteReplica(node, self._ask, self.clock)
 
-    async def _ask(self, node: Contact, method: str, body: object, tp: type[T], timeout_s: float) -> T:
+    async def _ask[T](self, node: Contact, method: str, body: object, tp: type[T], timeout_s: float) -> T:
         """Send a request with the operation's causal dependencies, and update them from the reply."""
         needed = self._needs.dots
         required = method == _FIRST_REQUEST and self._is_required

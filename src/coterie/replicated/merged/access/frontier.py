@@ -8,8 +8,6 @@ The position alone does not say which dots it covers. So that `compare_tokens` c
 the last delivered change of a few writers. These *hints* have a negated writer id, and cause no wait.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math
@@ -23,8 +21,6 @@ from coterie.errors import CoterieError, NotHereYet
 from ...crdt import Delta, Dot
 from ..peers.messenger import Counters
 from ..persistence.follower import ReplicaFollower
-
-__all__ = ["Frontier"]
 
 _log = logging.getLogger("coterie.replication")
 

@@ -1,12 +1,9 @@
 """`LocalReplica`: reads, writes and watches this node's replicas, for local code and for clients."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import AsyncGenerator, Collection, Iterator, Mapping
 from contextlib import asynccontextmanager
-from typing import TypeAlias
 
 from coterie._core.concurrency.background import wait_at_most
 from coterie._core.ports.context import current
@@ -19,20 +16,8 @@ from ..spec import describe_log
 from ..state.changes import Mutator
 from ..state.durable import Durable
 
-__all__ = [
-    "POLL_S",
-    "LocalFeed",
-    "LocalReplica",
-    "Row",
-    "Written",
-    "engine_timeout",
-    "engine_timeout_s",
-    "page_of",
-    "scan",
-]
-
-Row: TypeAlias = tuple[str, CrdtEntries]
-Written: TypeAlias = tuple[CrdtEntries, Dot | None]
+type Row = tuple[str, CrdtEntries]
+type Written = tuple[CrdtEntries, Dot | None]
 """The entries of a key after an update, and the update's dot unless it has changed nothing."""
 
 PATIENCE_S = 5.0
@@ -55,7 +40,7 @@ def engine_timeout_s() -> float:
 @asynccontextmanager
 async def engine_timeout(
     follower: ReplicaFollower, *, has_written: bool, wait_s: float | None = None
-) -> AsyncGenerator[None, None]:
+) -> AsyncGenerator[None]:
     """Raise `Unavailable` if the enclosed wait for the engine takes too long.
 
     Errors get the outcome `UNKNOWN` if the operation `has_written`, and `NOT_APPLIED` otherwise.
@@ -166,7 +151,7 @@ class LocalReplica:
                 await follower.delivered(follower.replica.view.ahead.copy())
         return entries, dot
 
-    def scan(self, log: str, prefix: str) -> AsyncGenerator[Row, None]:
+    def scan(self, log: str, prefix: str) -> AsyncGenerator[Row]:
         """Yield the keys that start with `prefix`, in order, from a snapshot."""
         return scan(self.follower(log).replica, prefix)
 
@@ -205,7 +190,7 @@ class LocalReplica:
             self.unsubscribe(watcher)
 
 
-async def scan(copy: Durable, prefix: str) -> AsyncGenerator[Row, None]:
+async def scan(copy: Durable, prefix: str) -> AsyncGenerator[Row]:
     """Yield the keys that start with `prefix`, in order, from a snapshot. Other tasks run in between."""
     for count, (key, packed) in enumerate(copy.view.snapshot().items(prefix), 1):
         yield key, unpack(packed)

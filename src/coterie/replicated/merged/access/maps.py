@@ -1,12 +1,10 @@
 """The base class that eventual, causal and large maps share."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
 from functools import partial
-from typing import Literal, TypeVar
+from typing import Literal
 
 from coterie._core.concurrency.background import backoff_s
 from coterie._core.concurrency.synchronous.blocking import Synchronous
@@ -26,15 +24,11 @@ from ..state.changes import NO_DOT
 from .binding import MergedBinding
 from .outbox import IdentifiedChange
 
-__all__ = ["MergedMap"]
-
-M = TypeVar("M", bound=Mergeable)
-
 MAX_KEY_BYTES = 1000
 _WATCH_ATTEMPTS = 6
 
 
-class MergedMap(MapSpec[M], Synchronous):
+class MergedMap[M: Mergeable](MapSpec[M], Synchronous):
     """The base class of `EventualMap`, `CausalMap` and `LargeMap`, which add the public operations.
 
     `app.declared(MergedMap)` returns only the maps that every node replicates: the eventual and causal maps.
@@ -121,7 +115,7 @@ class MergedMap(MapSpec[M], Synchronous):
 
     async def _scan(
         self, access: MergedBinding, prefix: str, after: str, *, fresh: bool
-    ) -> AsyncGenerator[tuple[str, CrdtEntries], None]:
+    ) -> AsyncGenerator[tuple[str, CrdtEntries]]:
         """Yield the stored keys above `after` that start with `prefix` and have a value."""
         async with aclosing(access.scan(self, prefix, fresh=fresh)) as rows:
             async for stored, entries in rows:
@@ -130,7 +124,7 @@ class MergedMap(MapSpec[M], Synchronous):
 
     async def _watch(
         self, access: MergedBinding, base: str, prefix: str, *, initial: bool
-    ) -> AsyncGenerator[tuple[str, M | None], None]:
+    ) -> AsyncGenerator[tuple[str, M | None]]:
         """Yield each key that changes with its new value, or with None if it is deleted."""
         known: dict[str, int] = {}
         failures = 0
@@ -184,7 +178,7 @@ class MergedMap(MapSpec[M], Synchronous):
     def _checked(self, key: str) -> str:
         try:
             size = len(str.encode(key))
-        except (TypeError, UnicodeError):
+        except TypeError, UnicodeError:
             raise InvalidArgument(f"a key of the map {self.name!r} must be text, got {key!r:.80}") from None
         if size > MAX_KEY_BYTES:
             raise TooLarge(f"a key of the map {self.name!r} has {size} bytes; the limit is {MAX_KEY_BYTES}")

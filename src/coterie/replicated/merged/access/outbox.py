@@ -4,8 +4,6 @@ One commit in the Store holds both the step's journal record and the update, as 
 yet. The compactor relays the intent to the Log, and the step continues once its node has read it there.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -26,8 +24,6 @@ from ...crdt import CrdtEntries, Delta, Dot
 from ..persistence.compactor import Compactor
 from ..state.changes import NO_DOT, Mutator, ReplicaChange
 from .local import engine_timeout
-
-__all__ = ["IdentifiedChange", "ReplicaOutbox", "change_once"]
 
 _RELAY_WAIT_S = 1.0
 """How long a step waits for the compactor to relay its update, before relaying the outbox itself."""

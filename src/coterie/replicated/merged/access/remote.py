@@ -4,10 +4,8 @@ An update's function cannot be sent to a node. So the client reads the key, runs
 delta, which the node redoes under its own writer id. Clients thus add nothing to version vectors.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator
-from typing import Protocol, TypeAlias, TypeVar
+from typing import Protocol
 
 from coterie.errors import Outcome, Unavailable
 
@@ -17,16 +15,13 @@ from ..skew import CheckedClock
 from ..state.changes import NO_DOT, Mutator, ReplicaChange
 from .local import POLL_S, LocalReplica, Row, Written, engine_timeout_s
 
-__all__ = ["RemoteReplica", "serve_clients"]
-
-T = TypeVar("T")
-_Rows: TypeAlias = list[tuple[str, bytes]]
+_Rows = list[tuple[str, bytes]]
 
 
 class _Send(Protocol):
     """The signature of `Messenger.ask`."""
 
-    async def __call__(
+    async def __call__[T](
         self, node: Contact, method: str, body: object, tp: type[T], timeout_s: float, /
     ) -> T: ...
 
@@ -39,7 +34,7 @@ class RemoteReplica:
         self._send = send
         self._clock = clock
 
-    async def _ask(self, method: str, body: object, tp: type[T], wait_s: float = 0) -> T:
+    async def _ask[T](self, method: str, body: object, tp: type[T], wait_s: float = 0) -> T:
         try:
             return await self._send(self._node, method, body, tp, TIMEOUT_S + wait_s)
         except Unavailable as error:
@@ -67,7 +62,7 @@ class RemoteReplica:
         )
         return CrdtEntries.decode(stored), dot
 
-    async def scan(self, log: str, prefix: str) -> AsyncGenerator[Row, None]:
+    async def scan(self, log: str, prefix: str) -> AsyncGenerator[Row]:
         key = ""
         while rows := await self._ask("page", (log, prefix, key), _Rows):
             for key, encoded in rows:

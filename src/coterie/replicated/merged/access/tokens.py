@@ -5,11 +5,9 @@ a replica that has these dots also has everything that the token's operation rea
 Session guarantees for weakly consistent replicated data, 1994).
 """
 
-from __future__ import annotations
-
 import base64
 from collections.abc import Iterable
-from typing import Annotated, Generic, Literal, NamedTuple, TypeVar
+from typing import Annotated, Literal, NamedTuple
 
 import msgspec
 
@@ -18,28 +16,24 @@ from coterie.errors import InvalidArgument
 
 from ...crdt import Dot
 
-__all__ = ["Dependencies", "Seen", "SeenChange", "SeenItem", "compare_tokens"]
-
-V = TypeVar("V")
-
 _MAX_TOKEN_CHARACTERS = 4096
 _decode = msgspec.msgpack.Decoder(dict[int, Annotated[int, msgspec.Meta(ge=1)]]).decode
 
 
-class Seen(NamedTuple, Generic[V]):
+class Seen[V](NamedTuple):
     """A value of a causal map, and the token for operations that must come after it."""
 
     value: V
     token: str
 
 
-class SeenItem(Item[V], Generic[V], frozen=True):
+class SeenItem[V](Item[V], frozen=True):
     """An entry from a scan of a causal map. Its token also covers the entries before it."""
 
     token: str = ""
 
 
-class SeenChange(MapChange[V], Generic[V], frozen=True):
+class SeenChange[V](MapChange[V], frozen=True):
     """A change from a watch of a causal map. Its token also covers the changes before it."""
 
     token: str = ""
@@ -118,7 +112,7 @@ def _parse(token: object) -> Iterable[Dot]:
             raise ValueError
         data = base64.b64decode(token + "=" * (-len(token) % 4), b"-_", validate=True)
         return _decode(data).items() if data else ()
-    except (ValueError, msgspec.DecodeError):
+    except ValueError, msgspec.DecodeError:
         raise InvalidArgument(
             f"{token!r:.40} is not a token of a causal map",
             hint='pass the token exactly as an operation returned it, or use "" if there is none yet',

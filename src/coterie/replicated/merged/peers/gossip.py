@@ -5,8 +5,6 @@ that the other lacks, and then its undelivered changes. So a change reaches N no
 (Demers et al., 1987). While all nodes reach the engine, they exchange no data.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
@@ -26,8 +24,6 @@ from ..state.changes import Numbers, ReplicaChange, batch_of
 from ..state.log_state import LogPosition
 from ..state.replica import Replica
 from .messenger import COPIES, Contact, Messenger
-
-__all__ = ["PEERS", "ReplicaGossip", "read_contacts"]
 
 PEERS = "peers"
 """The key in `Storage.meta` under which a node saves its own address and those of some peers."""

@@ -1,10 +1,8 @@
 """Requests to the replicas of other nodes, and the counters for the replication metrics."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from hashlib import blake2b
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -25,10 +23,6 @@ from coterie.errors import (
 )
 
 from ..skew import CheckedClock
-
-__all__ = ["COPIES", "TIMEOUT_S", "Contact", "Counters", "Messenger", "digest_of"]
-
-T = TypeVar("T")
 
 COPIES: Announcement[tuple[str, ...]] = Announcement("copies", tuple[str, ...], ())
 """The logs of which a node keeps a replica."""
@@ -74,7 +68,7 @@ class Messenger:
         self._runtime = runtime
         self._handlers: dict[str, tuple[Any, Callable[[Any], Awaitable[object]]]] = {}
 
-    def serve(self, method: str, tp: type[T], answer: Callable[[T], Awaitable[object]]) -> None:
+    def serve[T](self, method: str, tp: type[T], answer: Callable[[T], Awaitable[object]]) -> None:
         """Register `answer` as the handler of the request named `method`, whose body has the type `tp`."""
         self._handlers[method] = tp, answer
         me = self._recipient(self._runtime.name)
@@ -96,7 +90,7 @@ class Messenger:
         tp, answer = self._handlers[method]
         return answer(msgspec.msgpack.decode(body, type=tp))
 
-    async def ask(
+    async def ask[T](
         self, node: Contact, method: str, body: object, tp: type[T], timeout_s: float = TIMEOUT_S
     ) -> T:
         """Send a request to a node, and return its reply. An error's `outcome` says if it may have run."""
@@ -119,7 +113,9 @@ class Messenger:
         self.counters.bytes_sent += len(request)
         return self._decode(reply, tp)
 
-    async def ask_member(self, member: Member, method: str, body: object, tp: type[T], timeout_s: float) -> T:
+    async def ask_member[T](
+        self, member: Member, method: str, body: object, tp: type[T], timeout_s: float
+    ) -> T:
         """Like `ask`, but through the engine if this process cannot connect to `member`."""
         request = NodeRequest[tuple[int, object], msgspec.Raw](f"replica.{method}")
         addressed = self._recipient(member.name), body
@@ -129,7 +125,7 @@ class Messenger:
     def _recipient(self, name: str) -> int:
         return digest_of((self._runtime.app.name, name))
 
-    def _decode(self, message: bytes | msgspec.Raw, tp: type[T]) -> T:
+    def _decode[T](self, message: bytes | msgspec.Raw, tp: type[T]) -> T:
         self.counters.bytes_received += len(message)
         try:
             return msgspec.msgpack.decode(message, type=tp)

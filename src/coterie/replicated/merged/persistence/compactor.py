@@ -5,8 +5,6 @@ predecessor, and readers skip a record that has lost a race. The compactor sees 
 reads them back from the Log.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Iterable, Sequence
@@ -31,8 +29,6 @@ from ..state.changes import Mutator, Overlay, ReplicaChange, batch_of
 from ..state.log_state import CompactionRound, LogPosition, LogState
 from .follower import ReplicaFollower
 from .snapshots import Manifest
-
-__all__ = ["Compactor"]
 
 _log = logging.getLogger("coterie.replication")
 

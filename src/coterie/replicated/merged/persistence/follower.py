@@ -5,8 +5,6 @@ restored, and the node reloads the engine's state. A restore starts a new *gener
 engine wins, as it does for strong maps: otherwise the steps that run again would count twice.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Mapping, Sequence
 from contextlib import suppress
@@ -31,8 +29,6 @@ from ..state.log_state import (
 )
 from ..state.replica import Replica
 from .snapshots import Snapshots
-
-__all__ = ["ReplicaFollower"]
 
 _PAGE = 200
 _VERIFY_S = 60.0

@@ -4,8 +4,6 @@
 the length and the CRC-32 of its body, a CRC-32 of those two, and the body: a list of records in MessagePack.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import struct
@@ -13,7 +11,6 @@ from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
-from typing import TypeAlias
 from zlib import crc32
 
 import msgspec
@@ -22,9 +19,7 @@ from coterie._core.codec.records import record_decoder
 from coterie._core.concurrency.threads import run_in_own_thread
 from coterie.errors import CorruptData, Outcome, Overloaded, Unavailable
 
-__all__ = ["FileJournal", "JournalRecord", "sync_directory"]
-
-JournalRecord: TypeAlias = tuple[str, bytes]
+JournalRecord = tuple[str, bytes]
 """A journal record: the name of the log or metadata entry that it belongs to, and its encoded body."""
 
 MAX_PENDING_BYTES = 64 * 1024 * 1024

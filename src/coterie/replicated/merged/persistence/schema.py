@@ -1,7 +1,5 @@
 """Refuses to start a node whose declarations contradict the data in the engine."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
@@ -18,8 +16,6 @@ from coterie.errors import Conflict, InvalidConfiguration
 
 from ...crdt.shapes import Shape, mismatch, shape_of, with_fields_of
 from ..spec import MapSpec
-
-__all__ = ["check_against_disk", "check_declaration", "incompatible"]
 
 
 class _Declared(msgspec.Struct, frozen=True):

@@ -4,8 +4,6 @@ A snapshot is a stream of bytes, split into *pieces* that each fit into a Store 
 last, and names the last Log record that the snapshot includes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import struct
 from collections.abc import Iterable, Iterator
@@ -23,8 +21,6 @@ from coterie.errors import Conflict, CorruptData
 
 from ..state.log_state import LogPosition, LogState
 from ..state.table import load_rows
-
-__all__ = ["Manifest", "Snapshots"]
 
 _PIECES_PER_READ = 8
 _LENGTH = struct.Struct("<I")

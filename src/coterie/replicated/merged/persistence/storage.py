@@ -1,7 +1,5 @@
 """`Storage`: a node's replicas in memory, and the locked directory that persists them."""
 
-from __future__ import annotations
-
 import asyncio
 import fcntl
 import itertools
@@ -10,7 +8,6 @@ import os
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from pathlib import Path
-from typing import Generic, TypeVar
 
 from coterie._core.codec.payloads import PayloadHook
 from coterie._core.codec.values import ENCODER
@@ -22,17 +19,13 @@ from coterie.errors import AlreadyExists, CorruptData, InvalidConfiguration, Out
 from ..state.durable import Durable, SharedDirectory
 from .journal import FileJournal, JournalRecord, sync_directory
 
-__all__ = ["META", "Storage", "is_in_use"]
-
-D = TypeVar("D", bound=Durable)
-
 _log = logging.getLogger("coterie.replication")
 
 META = "="
 """The name prefix of the journal records that hold entries of `Storage.meta`."""
 
 
-class Storage(Generic[D]):
+class Storage[D: Durable]:
     """Persists a node's replicas, one for each of `logs`, in a directory with a shared journal.
 
     The records of other logs stay on disk unread, for the version of the program that declares them.

@@ -1,11 +1,9 @@
 """`ReplicaChange`, the unit of replication, and the in-memory states that apply changes. No I/O."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 import msgspec
 
@@ -19,27 +17,15 @@ from ...crdt.updates import amounts, apply_update, redo, totals_in
 from .patches import Patch
 from .table import PagedTable
 
-__all__ = [
-    "NO_DOT",
-    "Effect",
-    "Mutator",
-    "Numbers",
-    "Overlay",
-    "ReplicaChange",
-    "ReplicaState",
-    "batch_of",
-    "patch_effect",
-]
-
 MAX_DELTA_BYTES = 512 * 1024
 _BATCH_BYTES = 256 * 1024
 """The size at which a batch of changes is full. One more maximal change still fits a Log record."""
 NO_DOT: Dot = (1, 1)
 """The placeholder id of an *intent*: an update that another writer will apply under its own id."""
 
-Numbers: TypeAlias = dict[Positive, Positive]
+Numbers = dict[Positive, Positive]
 """A version vector in a record or a message."""
-Mutator: TypeAlias = Callable[[CrdtEntries, Dot], tuple[Delta | None, CrdtEntries]]
+type Mutator = Callable[[CrdtEntries, Dot], tuple[Delta | None, CrdtEntries]]
 """Given the entries of a key and a new dot, returns the delta, if there is one, and the new entries."""
 
 _read_patches = record_decoder(list[Patch], "the patches of an edge node")

@@ -4,8 +4,6 @@ A change is staged, written to the journal, and only then published to readers. 
 changes, so many updates of one key share an fsync. A crash never undoes a published change.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Collection, Iterator, Sequence
@@ -20,8 +18,6 @@ from coterie.errors import CoterieError
 from ...crdt import CrdtEntries, Dot, VersionVector
 from .changes import Mutator, Numbers, Overlay, ReplicaChange, ReplicaState
 from .table import encode_rows, load_rows
-
-__all__ = ["CheckpointRows", "Durable", "JournalChanges", "SharedDirectory", "WriteObserver"]
 
 _log = logging.getLogger("coterie.replication")
 

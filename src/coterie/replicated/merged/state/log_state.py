@@ -1,11 +1,9 @@
 """The record types of a map's Log, and `LogState`, the state built from those records alone. No I/O."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterator
 from hashlib import blake2b
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -20,19 +18,6 @@ from ...crdt import EMPTY, CrdtEntries, Dot, VersionVector
 from .changes import Effect, Numbers, ReplicaChange, ReplicaState, patch_effect
 from .patches import Patch, Spans
 from .table import encode_rows
-
-__all__ = [
-    "CompactionRound",
-    "Delivered",
-    "GenerationStarted",
-    "LogPosition",
-    "LogRecord",
-    "LogState",
-    "LogStateHead",
-    "RecordCodec",
-    "Redone",
-    "Uploaded",
-]
 
 _log = logging.getLogger("coterie.replication")
 
@@ -90,7 +75,7 @@ class Redone(_Record, frozen=True, tag=4):
     spans: Spans
 
 
-LogRecord: TypeAlias = GenerationStarted | Delivered | Uploaded | CompactionRound | Redone
+LogRecord = GenerationStarted | Delivered | Uploaded | CompactionRound | Redone
 _UNION: Any = LogRecord
 _read_record: Callable[[bytes], tuple[bytes, LogRecord]] = record_decoder(
     tuple[bytes, _UNION], "a record of eventual or causal maps"

@@ -1,19 +1,14 @@
 """`Patch`: the difference between two states of a key, as edge nodes exchange it. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
-from typing import TypeAlias
 
 import msgspec
 
 from ...crdt import CrdtEntries, tree
 from ...crdt.dots import Natural, Positive
 
-__all__ = ["Entry", "Patch", "Spans"]
-
-Entry: TypeAlias = tuple[bytes, Positive, Positive, bytes]
-Spans: TypeAlias = dict[Positive, tuple[Natural, Positive]]
+Entry = tuple[bytes, Positive, Positive, bytes]
+type Spans = dict[Positive, tuple[Natural, Positive]]
 """For each writer, the range of update numbers `(after, last]` that a batch of patches covers.
 
 An entry of those updates that no patch adds was replaced. This is a delta-interval (Almeida et al., 2018).

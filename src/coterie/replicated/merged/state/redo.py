@@ -1,7 +1,5 @@
 """Rebases undelivered changes onto a restored engine, which may have lost their predecessors. No I/O."""
 
-from __future__ import annotations
-
 import logging
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator
@@ -12,8 +10,6 @@ from ...crdt import Dot, VersionVector
 from .changes import NO_DOT, Overlay, ReplicaChange, batch_of
 from .log_state import LogState, Redone
 from .patches import Spans
-
-__all__ = ["redo"]
 
 _log = logging.getLogger("coterie.replication")
 

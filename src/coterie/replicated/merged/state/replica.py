@@ -4,8 +4,6 @@ Whole states are never merged. A node that cannot follow the Log any more reload
 reapplies its undelivered changes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import logging
@@ -35,8 +33,6 @@ from .log_state import (
 )
 from .redo import redo
 from .table import load_rows
-
-__all__ = ["Replica"]
 
 _log = logging.getLogger("coterie.replication")
 

@@ -1,10 +1,7 @@
 """`PagedTable`: the keys of a replica, in order, with cheap snapshots. No I/O."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence
-from typing import TypeAlias
 
 import msgspec
 
@@ -13,9 +10,7 @@ from coterie._core.codec.records import record_decoder
 from ...crdt import EMPTY, CrdtEntries, pack, unpack
 from ...crdt.entries import pack_encoded
 
-__all__ = ["Packed", "PagedTable", "encode_rows", "load_rows"]
-
-Packed: TypeAlias = bytes | CrdtEntries
+type Packed = bytes | CrdtEntries
 
 _PAGE_KEYS = 1024
 _CHUNK_BYTES = 64 * 1024

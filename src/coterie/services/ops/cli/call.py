@@ -1,7 +1,5 @@
 """`coterie services call`: one call to a service of a running cluster."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from msgspec import Meta
@@ -16,8 +14,6 @@ from coterie.errors import CoterieError, Outcome, Unavailable
 
 from ...spec import MethodSpec
 from ..admin import find_method, methods_of, replies, signature_of
-
-__all__ = ["call"]
 
 
 @command("services call", acts=True)

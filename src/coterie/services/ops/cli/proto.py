@@ -1,14 +1,10 @@
 """`coterie services proto`: the schema for gRPC clients."""
 
-from __future__ import annotations
-
 from coterie._ops.cli.generator import CliProgram, command
 from coterie._ops.cli.options import as_json
 
 from ...grpc import needs_extra
 from ...http.workflows import served_services
-
-__all__ = ["print_proto"]
 
 
 @command("services proto", (as_json,))

@@ -7,8 +7,6 @@ to the transaction that appended next, `wr` to one that read the append, and `rw
 transaction that appended what the reader did not see.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterable, Sequence
 from dataclasses import dataclass, field
 from itertools import islice
@@ -20,8 +18,6 @@ from ..operations import NEVER, Interval, describe, show
 from ..verdict import Verdict, inconclusive, passed, violated
 from .common import freeze, refuse
 from .graph import components, shortest_path
-
-__all__ = ["check_append"]
 
 Isolation = Literal["read-committed", "snapshot-isolation", "serializable", "strict-serializable"]
 _LEVELS = ("read-committed", "snapshot-isolation", "serializable", "strict-serializable")

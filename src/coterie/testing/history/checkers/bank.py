@@ -1,15 +1,11 @@
 """The bank checker: transfers between accounts must conserve the total in every read."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from ..operations import Interval, show
 from ..verdict import Verdict, inconclusive, passed, violated
 from .common import per_key, refuse
 from .sums import Sums
-
-__all__ = ["check_bank"]
 
 _EXPECTED = 'f to be transfer with {"from": "a", "to": "b", "amount": 5}, or read with {"a": 5, "b": 10}'
 

@@ -5,8 +5,6 @@ it; the causal order is what follows from these two (Ahamad and others, Causal m
 Computing 9(1), 1995). A vector clock for each operation says how far into each session its past goes.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import deque
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
@@ -18,8 +16,6 @@ from ..verdict import Verdict, inconclusive, passed, violated
 from .common import freeze, refuse, unwritten
 from .graph import components, shortest_path
 from .register_operations import READS, WRITES
-
-__all__ = ["GUARANTEES", "check_causal"]
 
 GUARANTEES = (
     "read-your-writes",
@@ -157,7 +153,7 @@ class _Causality:
         for number in sorted_:
             clock = [0] * self.chains
             for cause in self.causes(number):
-                clock = list(map(max, clock, self.past[cause]))
+                clock = list(map(max, clock, self.past[cause], strict=False))
             chain, place = self.where[number]
             clock[chain] = place
             self.past[number] = clock

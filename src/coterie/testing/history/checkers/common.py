@@ -1,25 +1,11 @@
 """Helpers for the checkers: hashable JSON values, grouping by key, and shrinking of counterexamples."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Iterable, Sequence
 
 from coterie.errors import InvalidArgument
 
 from ..operations import Interval, show
 from ..verdict import Verdict, passed, violated
-
-__all__ = [
-    "PLAIN",
-    "by_key",
-    "find_inversion",
-    "freeze",
-    "per_key",
-    "refuse",
-    "shrink",
-    "summarize",
-    "unwritten",
-]
 
 PLAIN = frozenset({str, int, float, type(None)})
 _ATTEMPTS = 500

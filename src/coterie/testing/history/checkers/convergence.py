@@ -1,7 +1,5 @@
 """Convergence: when updates have ended and time has passed, all replicas answer the same."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import partial
 
@@ -11,8 +9,6 @@ from ..operations import NEVER, Interval
 from ..verdict import Verdict, inconclusive, passed, violated
 from .common import freeze, per_key
 from .register_operations import READS
-
-__all__ = ["check_convergence"]
 
 
 def check_convergence(intervals: Iterable[Interval], *, settle_s: float = 0.0) -> Verdict:

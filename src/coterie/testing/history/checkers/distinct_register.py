@@ -8,8 +8,6 @@ either. A write with an unknown outcome happened if its value was seen, and can 
 so unknown outcomes cost nothing, where a search must try each both ways.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Sequence
 from operator import attrgetter
 
@@ -18,8 +16,6 @@ from ..verdict import Verdict, passed, violated
 from .common import PLAIN, freeze, shrink, unwritten
 from .register_operations import READS, SWAPS, RegisterOperations, swap_values, value_units, written
 from .zones import conflict
-
-__all__ = ["decide_distinct"]
 
 
 def decide_distinct(group: Sequence[Interval], register: RegisterOperations) -> Verdict:

@@ -1,11 +1,7 @@
 """Dependency graphs: strongly connected components and the shortest cycles in them."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
-
-__all__ = ["components", "shortest_path"]
 
 
 def components(nodes: Iterable[int], edges: Mapping[int, Iterable[int]]) -> list[list[int]]:

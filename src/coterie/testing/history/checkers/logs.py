@@ -1,7 +1,5 @@
 """Logs: each record has one offset, in the order of the appends, and readers skip none."""
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Hashable, Iterable
 from dataclasses import dataclass, field
@@ -12,8 +10,6 @@ from math import inf
 from ..operations import Interval, show
 from ..verdict import Verdict, inconclusive, passed, violated
 from .common import find_inversion, freeze, per_key, refuse
-
-__all__ = ["check_log"]
 
 _EXPECTED = "f to be append (the result is the offset), read (a list of [offset, value]) or seek"
 _APPEND = frozenset({"append", "send", "publish"})

@@ -1,7 +1,5 @@
 """Locks: at most one holder at a time, fencing tokens that only rise, and no write by a stale holder."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterable, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
@@ -16,8 +14,6 @@ from ..verdict import Verdict, inconclusive, passed, violated
 from .common import find_inversion, per_key, refuse, shrink, summarize
 from .search import REJECT, Budget, search, shortest_prefix
 from .zones import conflict
-
-__all__ = ["check_mutex"]
 
 MAX_STEPS = 300_000
 Mode = Literal["lock", "lease", "fenced"]

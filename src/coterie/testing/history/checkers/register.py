@@ -1,7 +1,5 @@
 """The linearizability checker for registers and maps."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterable, Iterator, Sequence
 
 from msgspec.structs import replace
@@ -20,8 +18,6 @@ from .register_operations import (
     written,
 )
 from .search import REJECT, Budget, search, shortest_prefix, until
-
-__all__ = ["check_map", "check_register"]
 
 MAX_STEPS = 500_000
 SHRINK_STEPS = 300_000

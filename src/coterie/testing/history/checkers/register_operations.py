@@ -1,24 +1,10 @@
 """Reads, writes and compare-and-sets of one register."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterable, Sequence
 from dataclasses import dataclass, field
 
 from ..operations import Interval
 from .common import PLAIN, freeze, refuse
-
-__all__ = [
-    "DELETES",
-    "READS",
-    "SWAPS",
-    "WRITES",
-    "RegisterOperations",
-    "swap_values",
-    "value_units",
-    "was_refused",
-    "written",
-]
 
 READS = frozenset({"read", "get", "r"})
 WRITES = frozenset({"write", "put", "w", "set"})

@@ -9,8 +9,6 @@ that began first is tried; and what lets the most urgent operation come next is 
 problem is NP-complete, so the search has a budget of steps.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass
 
@@ -18,8 +16,6 @@ from msgspec.structs import replace
 
 from ..operations import NEVER, Interval
 from .common import freeze
-
-__all__ = ["REJECT", "Budget", "Step", "search", "shortest_prefix", "until"]
 
 
 class _Reject:

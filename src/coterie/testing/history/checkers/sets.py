@@ -1,7 +1,5 @@
 """A set that only grows: what was added is in every later read."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Hashable, Iterable
 from functools import partial
@@ -12,8 +10,6 @@ from msgspec.structs import replace
 from ..operations import NEVER, Interval, show
 from ..verdict import Verdict, passed, violated
 from .common import freeze, per_key, refuse
-
-__all__ = ["check_set"]
 
 _EXPECTED = "f to be add, with an element, or read, with a list as its result"
 

@@ -1,14 +1,10 @@
 """Computes bounds on the value that a read of a balance may return during concurrent updates."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterable
 from itertools import accumulate
 
 from ..operations import Interval
-
-__all__ = ["Sums"]
 
 
 class Sums:

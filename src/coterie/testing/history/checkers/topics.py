@@ -1,15 +1,11 @@
 """Topics: a consumer group handles each acknowledged event once, in the order of its key."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterable
 from typing import NamedTuple
 
 from ..operations import Interval, show
 from ..verdict import Verdict, inconclusive, passed, violated
 from .common import freeze, per_key, refuse
-
-__all__ = ["check_topic"]
 
 _EXPECTED = "f to be publish with a list of distinct events, or read or drain with a list as its result"
 

@@ -1,15 +1,11 @@
 """Workflows: each run completes or is undone, and does nothing twice."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 
 from ..operations import Interval, show
 from ..verdict import Verdict, inconclusive, passed, violated
 from .common import per_key, refuse
-
-__all__ = ["check_workflow"]
 
 _EXPECTED = (
     'f to be run with a list of steps and the result done, failed or cancelled, or read with {"did": '

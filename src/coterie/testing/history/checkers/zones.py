@@ -10,13 +10,9 @@ find such a pair by sorting: the blocks with `first_end < last_start` (forward z
 block of the other sort (a backward zone) may lie inside one.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Hashable, Sequence
 from itertools import pairwise
-
-__all__ = ["Zone", "conflict"]
 
 Zone = tuple[int, int, Hashable]
 """A group of operations, as (the earliest end of any of them, the latest start, the group's name)."""

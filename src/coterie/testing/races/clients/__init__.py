@@ -4,8 +4,6 @@ A hook gives the `Session` the name of a view, and a function that repeats the r
 original method, so the test goes on as usual.
 """
 
-from __future__ import annotations
-
 import inspect
 import pkgutil
 import warnings
@@ -36,7 +34,7 @@ _HOOKS = {
 
 
 @contextmanager
-def intercepting(session: Session) -> Generator[None, None, None]:
+def intercepting(session: Session) -> Generator[None]:
     """Within this block, let `session` check test requests and eager tasks for races before they run."""
     with ExitStack() as stack:
         for method, hook in _HOOKS.items():
@@ -46,7 +44,7 @@ def intercepting(session: Session) -> Generator[None, None, None]:
             try:
                 with warnings.catch_warnings(action="ignore"):
                     owner = pkgutil.resolve_name(class_name)
-            except (ImportError, RuntimeError):  # Starlette's client raises the latter without httpx.
+            except ImportError, RuntimeError:  # Starlette's client raises the latter without httpx.
                 continue
             function = pkgutil.resolve_name(f"{__name__}.{hook}")
             stack.enter_context(patch.object(owner, name, _method(function, session, getattr(owner, name))))

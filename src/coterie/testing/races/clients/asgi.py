@@ -4,8 +4,6 @@ Both put a wrapper around the app. So the trials begin on the event loop of the 
 only one that can use the test's async connections.
 """
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import re
@@ -15,7 +13,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
 from types import SimpleNamespace
-from typing import Any, ClassVar, TypeAlias
+from typing import Any, ClassVar
 
 import anyio
 
@@ -23,10 +21,8 @@ from ..orms import BEFORE_SUCCESS
 from ..session import Session
 from ..trial import Trial
 
-__all__ = ["on_any_request", "on_httpx_request", "on_starlette_request"]
-
-_Message: TypeAlias = dict[str, Any]
-_App: TypeAlias = Callable[..., Awaitable[None]]
+type _Message = dict[str, Any]
+type _App = Callable[..., Awaitable[None]]
 
 _ID_IN_PATH = re.compile(r"/([0-9]+|[0-9a-f-]{32,})(?=/|$)")
 _HAS_KNOWN_CLIENT: ContextVar[bool] = ContextVar("coterie.races.has_known_client", default=False)

@@ -1,14 +1,10 @@
 """The hook for Celery tasks that run eagerly."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable
 from typing import Any
 
 from ..session import Session
-
-__all__ = ["on_eager_task"]
 
 
 def on_eager_task(

@@ -1,7 +1,5 @@
 """The hooks for the test clients of Django, REST framework, WebTest and Django Ninja."""
 
-from __future__ import annotations
-
 import contextvars
 import copy
 from collections.abc import Awaitable, Callable
@@ -19,8 +17,6 @@ from django.urls import resolve
 
 from ..session import Session
 from .wsgi import peek_at_body
-
-__all__ = ["on_async_ninja_request", "on_async_request", "on_ninja_request", "on_request"]
 
 
 def _subject_of(method: str, path: str) -> str:

@@ -1,15 +1,11 @@
 """The hook for Flask."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from io import BytesIO
 from types import SimpleNamespace
 from typing import Any
 
 from ..session import Session
-
-__all__ = ["on_flask_request", "peek_at_body"]
 
 
 def peek_at_body(environ: dict[str, Any]) -> bytes:

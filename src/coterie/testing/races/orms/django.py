@@ -4,8 +4,6 @@ Each call's connection starts in autocommit mode, so `atomic` and `on_commit` be
 a `TestCase`.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import contextmanager
@@ -31,8 +29,6 @@ from ..outcomes import NotTried
 from ..tables import Kind
 from . import Orm
 
-__all__ = ["Django"]
-
 
 class Django(Orm):
     """Implements `Orm`, which documents the methods."""
@@ -46,7 +42,7 @@ class Django(Orm):
         return not connection.needs_rollback
 
     @contextmanager
-    def borrow(self, source: None) -> Generator[BorrowedConnection, None, None]:
+    def borrow(self, source: None) -> Generator[BorrowedConnection]:
         if not self.is_usable():
             raise NotTried("its test cannot use Django's database here")
         connection = connections[DEFAULT_DB_ALIAS]

@@ -4,8 +4,6 @@ A project may have any number of engines, so nothing is chosen in advance. The f
 connection of the test a call would use, and names it by its `id()`, which is the same in both processes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import os
@@ -26,8 +24,6 @@ from ..database import BorrowedConnection, Result, check_vendor, execute_on
 from ..outcomes import Answer, NotTried
 from . import BEFORE_SUCCESS, Orm
 from . import sqlalchemy_internals as internals
-
-__all__ = ["SqlAlchemy"]
 
 _by_id: WeakValueDictionary[int, Pool | Connection] = WeakValueDictionary()
 
@@ -52,7 +48,7 @@ class SqlAlchemy(Orm):
     """Implements `Orm`, which documents the methods."""
 
     @contextmanager
-    def borrow(self, source: _Source) -> Generator[BorrowedConnection, None, None]:
+    def borrow(self, source: _Source) -> Generator[BorrowedConnection]:
         check_vendor(source.vendor)
         owner = source.find()
         is_postgres = source.vendor == "postgresql"
@@ -173,7 +169,7 @@ def _copy_of_pool(owner: Pool | Connection) -> Pool:
 
 
 @contextmanager
-def _other_loop() -> Generator[Callable[..., Any], None, None]:
+def _other_loop() -> Generator[Callable[..., Any]]:
     """Yield a function that runs blocking code of an async driver on an event loop in another thread."""
 
     def run(function: Callable[..., object], *args: object) -> object:

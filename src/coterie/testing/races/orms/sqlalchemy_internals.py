@@ -3,8 +3,6 @@
 The tests run them on the oldest and the newest version that Coterie supports.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Generator
 from contextlib import ExitStack, contextmanager
@@ -14,16 +12,6 @@ from unittest.mock import patch
 from sqlalchemy import Connection, Engine, Pool, orm
 from sqlalchemy.orm.attributes import instance_state
 from sqlalchemy.sql import visitors
-
-__all__ = [
-    "SharedSession",
-    "SoftClosing",
-    "all_sessions",
-    "configured_isolation",
-    "drop_pool_listeners",
-    "intercept_binds",
-    "locks_rows",
-]
 
 _PER_CALL = {"_state", "_next_state", "_current_fn", "_trans_context_manager", "commit", "rollback", "close"}
 """The attributes of a session that get their defaults back. Tests sometimes replace the three methods."""
@@ -87,7 +75,7 @@ class SharedSession:
                 delattr(proxy, name)
 
     @contextmanager
-    def renewed(self) -> Generator[None, None, None]:
+    def renewed(self) -> Generator[None]:
         """Make it a new session within the block. Its instances, such as a logged-in user, load anew."""
         session = self.session
         with ExitStack() as stack:
@@ -114,7 +102,7 @@ class SharedSession:
 
 
 @contextmanager
-def _restored(attributes: dict[str, Any]) -> Generator[dict[str, Any], None, None]:
+def _restored(attributes: dict[str, Any]) -> Generator[dict[str, Any]]:
     saved = dict(attributes)
     try:
         yield attributes

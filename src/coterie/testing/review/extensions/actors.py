@@ -1,15 +1,11 @@
 """The design review's support for actors. `services` does the rest, since each actor type is a service."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from coterie._core.node import App
 from coterie.actors.spec import ActorSpec
 
 from ..program import DeclaredActor, Support
-
-__all__ = ["SUPPORT"]
 
 
 class _Actors(Support):

@@ -1,7 +1,5 @@
 """The design review's support for topics, consumer groups and views."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 from urllib.parse import urlsplit
@@ -13,8 +11,6 @@ from coterie.events.formats.base import TypedFormat
 
 from ..changes import Compatibility, DeclarationChange, changes_of_type
 from ..program import DeclaredPart, Part, ReviewedProgram, Support
-
-__all__ = ["SUPPORT"]
 
 
 class _Events(Support):

@@ -1,7 +1,5 @@
 """The design review's support for eventual, causal and large maps."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 
 from coterie._core.maps import StrongMap
@@ -11,8 +9,6 @@ from coterie.replicated.crdt.shapes import mismatch, shape_of
 
 from ..changes import Compatibility, DeclarationChange, changes_of_type
 from ..program import Support
-
-__all__ = ["SUPPORT"]
 
 
 class _Replicated(Support):

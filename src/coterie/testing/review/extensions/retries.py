@@ -5,8 +5,6 @@ alone is harmless, because its retry budget adds only a tenth to the calls. The 
 handler do not count, since those wait for an outage to end.
 """
 
-from __future__ import annotations
-
 import ast
 import math
 from collections.abc import Iterator
@@ -17,8 +15,6 @@ from coterie.services.resilience.retry import CALL_ATTEMPTS
 
 from ..findings import DesignFinding
 from ..program import Part, Place, ReviewedProgram, Use, catches_outages, place_of
-
-__all__ = ["attempts_of", "multiplied_retries"]
 
 
 class _RetryLevel(NamedTuple):

@@ -1,7 +1,5 @@
 """The design review's support for services and their clients."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Iterable, Iterator
 from types import MethodType
@@ -23,8 +21,6 @@ from ..findings import DesignFinding
 from ..program import Callee, DeclaredPart, Part, ReviewedProgram, Support
 from ..source import SelfPlaceholder, library_of
 from .retries import attempts_of, multiplied_retries
-
-__all__ = ["SUPPORT"]
 
 
 class _Services(Support):

@@ -1,7 +1,5 @@
 """Finds locks and leader elections on an engine that is configured as a cache, and so may lose them."""
 
-from __future__ import annotations
-
 import ast
 from collections.abc import Iterator
 
@@ -12,8 +10,6 @@ from coterie._core.ports.guarantees import Durability, SharingScope
 from ..findings import DesignFinding
 from ..program import Place, ReviewedProgram, place_of
 from ..source import function_of
-
-__all__ = ["caches_that_coordinate"]
 
 _MAKERS = (App.lock, App.read_write_lock, App.semaphore, App.election)
 

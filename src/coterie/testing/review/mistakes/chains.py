@@ -1,13 +1,9 @@
 """Finds long chains of services in which each waits for the next (a distributed monolith)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from ..findings import DesignFinding
 from ..program import Part, ReviewedProgram
-
-__all__ = ["long_chains"]
 
 _MAX_SERVICES = 3
 

@@ -1,7 +1,5 @@
 """Finds clocks and random numbers in the body of a workflow, which would make a replay diverge."""
 
-from __future__ import annotations
-
 import ast
 import inspect
 import secrets
@@ -11,8 +9,6 @@ from random import Random
 from ..findings import DesignFinding
 from ..program import ReviewedProgram
 from ..source import Code, library_of
-
-__all__ = ["clocks_in_workflows", "is_unique", "is_wall_clock"]
 
 _CLOCKS = {
     "time": {"time", "time_ns", "monotonic", "monotonic_ns", "perf_counter", "perf_counter_ns"},

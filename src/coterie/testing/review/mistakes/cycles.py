@@ -1,15 +1,11 @@
 """Finds cycles of calls between services. Actors are exempt, because each key is a separate object."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from graphlib import CycleError, TopologicalSorter
 from itertools import pairwise
 
 from ..findings import DesignFinding
 from ..program import Place, ReviewedProgram
-
-__all__ = ["call_cycles"]
 
 
 def call_cycles(program: ReviewedProgram) -> Iterator[DesignFinding]:

@@ -1,7 +1,5 @@
 """Finds unnecessary locks, and global locks or actors that serialise unrelated calls."""
 
-from __future__ import annotations
-
 import ast
 from collections import defaultdict
 from collections.abc import Iterator
@@ -13,8 +11,6 @@ from coterie._core.node import App
 from ..findings import DesignFinding
 from ..program import Part, ReviewedProgram, Use, place_of
 from ..source import Code, function_of
-
-__all__ = ["is_lock", "needless_locks", "shared_bottlenecks"]
 
 
 def is_lock(code: Code, node: ast.AST) -> bool:

@@ -1,7 +1,5 @@
 """Remote calls in a loop: one for each item of a collection of unknown size, and one after the other."""
 
-from __future__ import annotations
-
 import ast
 from collections.abc import Iterable, Iterator
 from enum import EnumType
@@ -11,8 +9,6 @@ from coterie._core.maps import StrongMap
 from ..findings import DesignFinding
 from ..program import ReviewedProgram, Use
 from ..source import Code, names_in
-
-__all__ = ["calls_in_loops"]
 
 _COLLECTIONS = (dict, list, tuple, set, frozenset, range, str, EnumType)
 _BATCHES = ((StrongMap, "get", "get_many"), (StrongMap, "put", "put_many"))

@@ -3,8 +3,6 @@
 Source: Hellerstein and Alvaro, "Keeping CALM: When Distributed Consistency Is Easy" (2020).
 """
 
-from __future__ import annotations
-
 import ast
 import sys
 import time
@@ -16,8 +14,6 @@ from ..findings import DesignFinding
 from ..program import ReviewedProgram, Use
 from ..source import Code, is_installed, names_in, tree_of
 from .clocks import is_unique
-
-__all__ = ["maps_that_only_grow"]
 
 _READS = {"get", "get_many", "get_item", "scan", "watch"}
 

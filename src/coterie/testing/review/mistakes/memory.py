@@ -3,8 +3,6 @@
 Two patterns are exempt: a cache, which its readers also fill, and entries that a call adds and removes again.
 """
 
-from __future__ import annotations
-
 import ast
 from collections import defaultdict, deque
 from collections.abc import Iterator
@@ -13,8 +11,6 @@ from typing import Literal, NamedTuple, get_args
 from ..findings import DesignFinding
 from ..program import Part, Place, ReviewedProgram, place_of
 from ..source import Code, SelfPlaceholder
-
-__all__ = ["state_in_memory"]
 
 _AccessKind = Literal["reads", "sets", "adds", "subtracts", "removes"]
 _METHODS: dict[str, _AccessKind] = {

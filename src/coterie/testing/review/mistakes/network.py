@@ -1,7 +1,5 @@
 """Calls that treat the network as reliable: without a timeout, or repeated at once and without an end."""
 
-from __future__ import annotations
-
 import ast
 import itertools
 from collections.abc import Iterator
@@ -9,8 +7,6 @@ from collections.abc import Iterator
 from ..findings import DesignFinding
 from ..program import ReviewedProgram, Use, catches_outages, place_of
 from ..source import Code, library_of
-
-__all__ = ["calls_without_timeouts", "retry_loops"]
 
 _WAIT_FOREVER = {
     "requests": {"delete", "get", "head", "patch", "post", "put", "request"},

@@ -1,7 +1,5 @@
 """Finds racy writes to a strong map: unguarded read-modify-write, and ordering by wall clocks."""
 
-from __future__ import annotations
-
 import ast
 from collections.abc import Iterator
 
@@ -12,8 +10,6 @@ from ..program import ReviewedProgram, Use
 from ..source import Code
 from .clocks import is_wall_clock
 from .locks import is_lock
-
-__all__ = ["reads_before_writes", "writes_by_wall_clock"]
 
 
 def reads_before_writes(program: ReviewedProgram) -> Iterator[DesignFinding]:

@@ -1,7 +1,5 @@
 """A blocking connection to a real PostgreSQL backend process. No virtual time passes while it works."""
 
-from __future__ import annotations
-
 import posix
 import signal
 from collections import deque
@@ -13,8 +11,6 @@ from ..errors import SimulationError
 from ..host.seal import connect_own
 from .dialect import SLEEPS
 from .messages import PostgresMessage, query, startup
-
-__all__ = ["SERVER_TIMEOUT_S", "SOCKET", "ServerProcess"]
 
 SOCKET = ".s.PGSQL.5432"
 SERVER_TIMEOUT_S = 120.0

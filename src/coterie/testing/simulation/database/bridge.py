@@ -4,8 +4,6 @@ libpq's socket is replaced with one end of a real socket pair. Whenever that soc
 bytes are copied between the other end and a simulated connection.
 """
 
-from __future__ import annotations
-
 import _socket
 import posix
 import select
@@ -15,8 +13,6 @@ from contextlib import suppress
 
 from ..host.environment import Environment
 from ..network.sockets import SimulatedSocket
-
-__all__ = ["Bridge"]
 
 _poll = select.poll
 _CHUNK = 1 << 15

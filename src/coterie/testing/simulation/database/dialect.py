@@ -5,13 +5,9 @@ triggers use the new ones. Keywords such as `CURRENT_TIMESTAMP` are rewritten in
 settings get the prefix `coterie.`, so the server stores them, but only the simulator enforces them.
 """
 
-from __future__ import annotations
-
 import re
 from functools import lru_cache
 from typing import NamedTuple
-
-__all__ = ["SETUP", "SLEEPS", "TIMEOUTS", "Statement", "seconds", "statement_of", "with_own_timeouts"]
 
 TIMEOUTS = (
     "statement_timeout",

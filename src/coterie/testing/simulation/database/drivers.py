@@ -1,7 +1,5 @@
 """Redirects asyncpg, psycopg and psycopg2 to the simulated host `db`, whatever address they are given."""
 
-from __future__ import annotations
-
 import math
 import os
 import select
@@ -23,7 +21,6 @@ from .host import ADDRESS, SimulatedDatabase
 if TYPE_CHECKING:
     from psycopg.pq.abc import PGconn
 
-__all__ = ["DRIVERS", "Drivers", "refuse_others"]
 
 DRIVERS = ("asyncpg", "psycopg", "psycopg2")
 _CONNECTING = {
@@ -176,7 +173,7 @@ class Drivers:
         return kept | plain | {"host": str(self._database.server.folder), "hostaddr": "", "port": 5432}
 
     @contextmanager
-    def _hiding_data_directory(self) -> Generator[None, None, None]:
+    def _hiding_data_directory(self) -> Generator[None]:
         """Remove the server's data directory from error messages, because it differs from run to run."""
         try:
             yield

@@ -1,7 +1,5 @@
 """Connects the synchronous clients of redis-py to one Redis in memory, if fakeredis is installed."""
 
-from __future__ import annotations
-
 import sys
 from functools import partial
 from importlib import import_module
@@ -12,8 +10,6 @@ from typing import Any
 from ..host.environment import Environment
 from ..host.patched_threads import after_round_trip
 from ..host.patches import Patches
-
-__all__ = ["import_ahead", "patch"]
 
 _KEPT = ("db", "decode_responses", "encoding", "encoding_errors", "protocol")
 """The redis-py options that are passed on to fakeredis. Addresses and credentials are dropped."""

@@ -4,8 +4,6 @@ One backend runs at a time. One that waits for a lock is stopped with SIGSTOP, s
 others when it gets the lock; its session continues it. Deadlocks and timeouts take virtual time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import itertools
@@ -23,8 +21,6 @@ from .locks import LockWaits
 from .messages import read_greeting
 from .server import PostgresServer, database_of
 from .session import SessionContext, SimulatedSession
-
-__all__ = ["ADDRESS", "HOST", "SETUP_HOST", "URL", "SimulatedDatabase"]
 
 HOST = "db"
 SETUP_HOST = "setup"

@@ -1,7 +1,5 @@
 """Makes PostgreSQL's lock waits and deadlock detection deterministic, and independent of real time."""
 
-from __future__ import annotations
-
 import asyncio
 import posix
 import signal
@@ -11,8 +9,6 @@ from contextlib import contextmanager
 from ..errors import Refused
 from .backend import SERVER_TIMEOUT_S, ServerProcess
 from .messages import error
-
-__all__ = ["LockWaits"]
 
 
 class LockWaits:
@@ -46,7 +42,7 @@ class LockWaits:
                 )
 
     @contextmanager
-    def waiting(self, backend: ServerProcess, is_over: asyncio.Event) -> Generator[None, None, None]:
+    def waiting(self, backend: ServerProcess, is_over: asyncio.Event) -> Generator[None]:
         """Suspend a backend that waits for a lock. Within the block, `is_over` is set once it is granted."""
         if backend.sleeps_until is None:
             backend.stop()

@@ -1,21 +1,8 @@
 """The messages of PostgreSQL's wire protocol, version 3, as far as the simulator has to understand them."""
 
-from __future__ import annotations
-
 import asyncio
 import struct
 from typing import NamedTuple
-
-__all__ = [
-    "Greeting",
-    "PostgresMessage",
-    "error",
-    "parse_bind",
-    "query",
-    "read_greeting",
-    "read_request",
-    "startup",
-]
 
 _CANCEL = 80877102
 _TLS = 80877103

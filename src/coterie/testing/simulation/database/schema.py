@@ -1,7 +1,5 @@
 """Creates a program's tables in a simulated database."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from importlib import import_module
@@ -13,8 +11,6 @@ from coterie.errors import NotRunning
 
 from ...declarations import SimulationDeclarations
 from ..host import django_project
-
-__all__ = ["create_schema"]
 
 
 async def create_schema(app: App, url: str) -> None:

@@ -4,8 +4,6 @@ Each simulation has its own server, so other simulations cannot affect its trans
 server listens only on a Unix socket in its private folder, and inherits the network sandbox.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Sequence
@@ -16,8 +14,6 @@ from ..errors import SimulationError
 from ..host.patches import outside
 from .backend import SERVER_TIMEOUT_S, ServerProcess
 from .dialect import SETUP, TIMEOUTS
-
-__all__ = ["DatabaseTemplate", "PostgresServer", "database_of"]
 
 _SETTINGS = {
     "listen_addresses": "",

@@ -1,7 +1,5 @@
 """One simulated database connection, which forwards requests and applies their timeouts and faults."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time
@@ -18,8 +16,6 @@ from .backend import ServerProcess
 from .dialect import TIMEOUTS, Statement, seconds, statement_of
 from .locks import LockWaits
 from .messages import PostgresMessage, error, parse_bind, read_request
-
-__all__ = ["SessionContext", "SimulatedSession"]
 
 _LOST = "loses the answer to its commit"
 _LATE = "has its commit held up"

@@ -1,7 +1,5 @@
 """Sets up a simulation's SQLite files, and its PostgreSQL and Redis if the program uses their drivers."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager, closing
@@ -27,8 +25,6 @@ from .host import HOST, SETUP_HOST, URL, SimulatedDatabase
 from .schema import create_schema
 from .server import DatabaseTemplate, PostgresServer
 from .sqlite import attach
-
-__all__ = ["make_template", "own_database"]
 
 _SETUP_LIMITS = UniverseSettings(timeout_s=3600.0)
 """A generous time limit for creating the tables, because a large project's migrations are slow."""
@@ -97,9 +93,7 @@ def _setup_host(stage: Stage) -> str:
 
 
 @asynccontextmanager
-async def own_database(
-    stage: Stage, template: Templates, *, in_place: bool = False
-) -> AsyncGenerator[None, None]:
+async def own_database(stage: Stage, template: Templates, *, in_place: bool = False) -> AsyncGenerator[None]:
     """Provide the databases within the block, as copies of `template`. With `in_place`, fill the template."""
     attach(stage, template.sqlite)
     with closing(Patches()) as patches:

@@ -1,14 +1,10 @@
 """Records a simulation's SQLite statements for failure reports, and injects faults at their commits."""
 
-from __future__ import annotations
-
 from collections.abc import Generator, Mapping
 from contextlib import contextmanager
 
 from ..loop.threads import running_thread
 from ..program.stage import Stage
-
-__all__ = ["attach"]
 
 _KILLED_BEFORE = "is killed before its commit"
 _KILLED_AFTER = "is killed after its commit"
@@ -21,7 +17,7 @@ def attach(stage: Stage, template: Mapping[str, bytes]) -> None:
     injector = stage.injector
 
     @contextmanager
-    def around_commit(host: str, tables: str, is_done: bool) -> Generator[None, None, None]:
+    def around_commit(host: str, tables: str, is_done: bool) -> Generator[None]:
         # Only a thread can be stopped at once. Code on the loop gets as far as its next wait.
         thread = running_thread()
         actions = [_KILLED_AFTER, _PAUSED]

@@ -4,8 +4,6 @@ The distance between two moments grows with the logarithm of the time between th
 within milliseconds and what happens within minutes can both be seen.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_left, insort
 
@@ -13,8 +11,6 @@ from coterie._ops.html import Markup
 
 from .drawing import Drawing
 from .scene import Arrow, Scene
-
-__all__ = ["draw_detail", "window"]
 
 _LEFT = 108.0
 _TOP = 54.0

@@ -1,14 +1,10 @@
 """Drawings in SVG, and timelines: drawings whose horizontal axis is time."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from typing import Literal
 
 from coterie._ops.html.markup import Markup, element
-
-__all__ = ["Drawing", "Timeline"]
 
 
 class Drawing:

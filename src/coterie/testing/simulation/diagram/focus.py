@@ -1,13 +1,9 @@
 """Selects the operations for the detail view: those that show a violation, and those near it or a fault."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
 from .scene import Arrow, Scene, SceneSpan
-
-__all__ = ["focus"]
 
 _AROUND = 14
 """How many additional operations are shown on the keys that are involved in a violation."""

@@ -1,15 +1,11 @@
 """Draws the diagram's overview of a whole simulation: a line for each host, with time to scale."""
 
-from __future__ import annotations
-
 import math
 
 from coterie._ops.html import Markup
 
 from .drawing import Timeline
 from .scene import Scene
-
-__all__ = ["draw_overview"]
 
 _TOP = 24.0
 _ROW = 22.0

@@ -1,7 +1,5 @@
 """Assembles the HTML page of a simulation's diagram: verdict, faults, overview and detail view."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from coterie._ops.html import Markup, Template, element
@@ -13,8 +11,6 @@ from .drawing import Drawing
 from .focus import focus
 from .overview import draw_overview
 from .scene import compose
-
-__all__ = ["render"]
 
 _TITLES = {
     Verdict.OK: "Every promise was kept",

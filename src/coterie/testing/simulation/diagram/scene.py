@@ -1,15 +1,11 @@
 """Converts a simulation's trace into the elements of a diagram: hosts, operations, messages and faults."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
 
 from ..trace import TraceEvent
 from ..universes.universe import Result
-
-__all__ = ["Arrow", "Band", "Outage", "Scene", "SceneSpan", "compose"]
 
 _QUIET = "observer"
 _ENGINE = "engine"

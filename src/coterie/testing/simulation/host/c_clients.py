@@ -3,8 +3,6 @@
 This covers the cases in which the network sandbox in `seal` is unavailable, or cannot name the calling line.
 """
 
-from __future__ import annotations
-
 import functools
 import socket
 from types import ModuleType
@@ -12,8 +10,6 @@ from typing import Any
 
 from .patches import Patches, current_environment
 from .seal import is_bridging, is_sealed, note_attempt
-
-__all__ = ["patch"]
 
 _WITH_THREADS = {
     "confluent_kafka": ("Producer", "Consumer"),

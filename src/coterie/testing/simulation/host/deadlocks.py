@@ -1,7 +1,5 @@
 """Finds the threads and tasks of a program that wait for a lock that nobody will ever release."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Awaitable, Callable, Generator
@@ -11,8 +9,6 @@ from ..errors import is_own, own_place
 from ..loop.threads import SimulatedThread
 from .environment import Environment, LockWait
 from .patches import Patches
-
-__all__ = ["find_deadlock", "patch", "waiting_for"]
 
 _MIN_WAIT_S = 30.0
 """How long a lock wait must last to count as a deadlock. A shorter wait may still time out."""
@@ -24,7 +20,7 @@ def patch(patches: Patches) -> None:
 
 
 @contextmanager
-def waiting_for(here: Environment, waiter: object, lock: object) -> Generator[None, None, None]:
+def waiting_for(here: Environment, waiter: object, lock: object) -> Generator[None]:
     """Note that a thread or a task waits for `lock`, whose attribute `holder` says who has it.
 
     Only the program's own waits count. Libraries also use locks as signals, which anybody may release.

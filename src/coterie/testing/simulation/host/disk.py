@@ -6,15 +6,11 @@ directories are journaled: the oldest of those that were not synced may survive.
 syncs all earlier changes to directories, as ext4 does by default.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Callable, Iterable
 
 from ..errors import os_error
 from ..tape import Stream
-
-__all__ = ["FIRST_DIRECTORIES", "Disk", "File"]
 
 FIRST_DIRECTORIES = frozenset({"/", "/tmp"})  # noqa: S108 - the simulated one
 

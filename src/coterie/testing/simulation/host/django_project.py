@@ -6,8 +6,6 @@ are per thread, and locks are per process. `patch` separates the remaining state
 process.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from functools import partial
@@ -21,8 +19,6 @@ from coterie.errors import InvalidArgument
 
 from .patched_threads import after_round_trip
 from .patches import Patches, current_environment
-
-__all__ = ["is_set_up", "patch", "prepare", "refuse_second_version"]
 
 _MAIL_MODULE = "django.core.mail.backends.locmem"
 

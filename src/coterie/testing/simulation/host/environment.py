@@ -1,7 +1,5 @@
 """The machine as a simulated process sees it: clocks, entropy, host name and process id."""
 
-from __future__ import annotations
-
 import itertools
 import random
 from concurrent.futures import Future
@@ -14,8 +12,6 @@ from ..network.fabric import Fabric
 from ..network.sockets import Descriptors
 from ..network.stack import Stack
 from .files import Files
-
-__all__ = ["Environment", "HostClock", "LockWait", "Stretch"]
 
 _identities = itertools.count(1)
 

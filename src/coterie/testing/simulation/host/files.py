@@ -7,8 +7,6 @@ made, it sees only what is on the simulated disk. The project's own directories 
 cannot be made.
 """
 
-from __future__ import annotations
-
 import errno
 import io
 import os
@@ -25,15 +23,6 @@ from .disk import FIRST_DIRECTORIES, Disk, File
 if TYPE_CHECKING:
     from _typeshed import FileDescriptorOrPath, ReadableBuffer, WriteableBuffer
 
-__all__ = [
-    "FIRST_FD",
-    "DirectoryEntries",
-    "DirectoryEntry",
-    "Files",
-    "SimulatedFile",
-    "describe",
-    "open_flags",
-]
 
 FIRST_FD = 1 << 30
 """The lowest descriptor of simulated files. It is above real descriptors and simulated sockets."""

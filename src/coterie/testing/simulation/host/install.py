@@ -1,7 +1,5 @@
 """Installs all patches of the standard library for the length of a simulation."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Generator
 from contextlib import closing, contextmanager
@@ -22,11 +20,9 @@ from . import (
 from .patches import Patches
 from .seal import checking_sandbox, seal
 
-__all__ = ["importing", "installed"]
-
 
 @contextmanager
-def installed() -> Generator[None, None, None]:
+def installed() -> Generator[None]:
     """Patch the standard library for the duration of the `with` block. Nested uses do nothing."""
     if hasattr(time.sleep, "__wrapped__"):
         yield
@@ -48,7 +44,7 @@ def installed() -> Generator[None, None, None]:
 
 
 @contextmanager
-def importing() -> Generator[None, None, None]:
+def importing() -> Generator[None]:
     """Sandbox this process permanently, for importing a program. Raises `Refused` if the import connects."""
     seal()
     with closing(Patches()) as patches, checking_sandbox():

@@ -9,8 +9,6 @@ While a host imports, `sys.modules` holds its copies. At all other times it hold
 module that has copies, by which pickle, `typing` and others find the copy of the host that runs them.
 """
 
-from __future__ import annotations
-
 import builtins
 import contextlib
 import sys
@@ -20,7 +18,7 @@ from importlib import import_module
 from operator import attrgetter
 from pathlib import Path
 from types import ModuleType
-from typing import Any, TypeAlias, cast
+from typing import Any, cast
 
 from coterie.errors import InvalidArgument
 
@@ -29,14 +27,12 @@ from . import django_project, patched_sets
 from .patches import Patches
 from .process import Host, Process
 
-__all__ = ["PrivateModules"]
-
 _OURS = __name__.partition(".")[0]
 _INSTALLED = frozenset({"site-packages", "dist-packages"})
 _PER_HOST = ("prometheus_client.", "celery.", "kombu.", f"{_OURS}.celery.")
 """Installed packages that each host imports anew, because programs register things in their globals."""
 
-Copies: TypeAlias = dict[str, ModuleType]
+type Copies = dict[str, ModuleType]
 
 
 class PrivateModules:
@@ -85,7 +81,7 @@ class PrivateModules:
             return attrgetter(path)(self._import(module, fromlist=("__name__",)))
 
     @contextlib.contextmanager
-    def installed(self) -> Generator[None, None, None]:
+    def installed(self) -> Generator[None]:
         """Keep the modules of hosts apart while the block runs, or in a Django project their connections."""
         with contextlib.closing(Patches()) as patches:
             if self._shares_all:
@@ -97,7 +93,7 @@ class PrivateModules:
                 yield
 
     @contextlib.contextmanager
-    def _importing_copies(self) -> Generator[None, None, None]:
+    def _importing_copies(self) -> Generator[None]:
         """Let `import` find a host's own modules while the block runs."""
         before: Callable[..., ModuleType] = builtins.__import__
         self._import = before
@@ -156,7 +152,7 @@ class PrivateModules:
             return self._import(name, globals, locals, fromlist, level)
 
     @contextlib.contextmanager
-    def _mount(self, copies: Copies, path: Iterable[str]) -> Generator[None, None, None]:
+    def _mount(self, copies: Copies, path: Iterable[str]) -> Generator[None]:
         """Put `copies` into `sys.modules`, and `path` at the front of `sys.path`, during the block."""
         if copies is self._mounted:
             yield

@@ -1,7 +1,5 @@
 """Replacements for `open` and the file functions of `os`, which use the simulated host's disk."""
 
-from __future__ import annotations
-
 import builtins
 import errno
 import fcntl
@@ -23,8 +21,6 @@ from .patches import Patches, Replacement, refused
 
 if TYPE_CHECKING:
     from _typeshed import FileDescriptorLike, FileDescriptorOrPath, ReadableBuffer, StrOrBytesPath
-
-__all__ = ["patch"]
 
 
 def patch(patches: Patches) -> None:

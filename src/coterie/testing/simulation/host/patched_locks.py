@@ -3,8 +3,6 @@
 Outside of a simulation they behave as the real ones do, so they can be in place before a program is imported.
 """
 
-from __future__ import annotations
-
 import asyncio
 import queue
 import threading
@@ -19,8 +17,6 @@ from ..loop.threads import SimulatedThread, running_thread, wait_until
 from .deadlocks import waiting_for
 from .environment import Environment
 from .patches import Patches, current_environment
-
-__all__ = ["SimulatedLock", "patch"]
 
 
 def patch(patches: Patches) -> None:

@@ -1,7 +1,5 @@
 """Waiting for several sockets at once in a thread: `select`, `poll`, selectors, and an event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import select
 import selectors
@@ -15,7 +13,6 @@ from .patches import Patches
 if TYPE_CHECKING:
     from _typeshed import FileDescriptorLike
 
-__all__ = ["patch"]
 
 _EVENTS = {"readable": select.POLLIN, "writable": select.POLLOUT}
 

@@ -6,8 +6,6 @@ every iteration goes through this module. The sets themselves are unchanged, so 
 set, or prints it, sees the same order on every host.
 """
 
-from __future__ import annotations
-
 import ast
 import builtins
 import dataclasses
@@ -25,8 +23,6 @@ import msgspec
 from ..errors import is_own
 from .environment import Environment
 from .patches import Patches, current_environment
-
-__all__ = ["compile_ahead", "compile_on_hosts", "patch"]
 
 _WALK = "__coterie_walk__"
 _CALL = "__coterie_call__"

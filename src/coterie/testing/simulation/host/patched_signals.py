@@ -1,7 +1,5 @@
 """Replacements for `signal` and `os.kill`, which deliver signals only within a simulated host."""
 
-from __future__ import annotations
-
 import errno
 import math
 import os
@@ -12,8 +10,6 @@ from ..errors import os_error, refuse
 from .environment import Environment
 from .patches import Patches, Replacement
 from .process import Process, ProcessState
-
-__all__ = ["patch"]
 
 
 def patch(patches: Patches) -> None:

@@ -1,7 +1,5 @@
 """Replacements for system information, DNS, sockets, tasks and imports. Subprocesses are refused."""
 
-from __future__ import annotations
-
 import asyncio
 import builtins
 import ctypes.util
@@ -10,7 +8,6 @@ import os
 import platform
 import socket
 import subprocess
-import sys
 from collections.abc import Callable
 from types import ModuleType
 from typing import Any
@@ -22,8 +19,6 @@ from ..network.sockets import SimulatedSocket
 from .environment import Environment
 from .patches import Patches, Replacement, outside, refused
 
-__all__ = ["patch"]
-
 _PROCESS = "use a fake, or a task with process=True"
 _PROCESSORS = 4
 """How many processors each host has, whatever machine the simulation runs on."""
@@ -33,9 +28,8 @@ def patch(patches: Patches) -> None:
     """Make simulated code see its host's name, processors, network and tasks, and refuse subprocesses."""
     patches.simulate(asyncio, {"all_tasks": _all_tasks})
     patches.simulate_class(asyncio, "Task", _new_task, SimulatedTask)
-    if sys.version_info >= (3, 12):
-        eagerly = asyncio.create_eager_task_factory(asyncio.Task)
-        patches.replace(asyncio, "eager_task_factory", lambda _: eagerly)
+    eagerly = asyncio.create_eager_task_factory(asyncio.Task)
+    patches.replace(asyncio, "eager_task_factory", lambda _: eagerly)
     patches.simulate(importlib, {"import_module": _import_module, "reload": _reload})
     patches.simulate(os, _MACHINE)
     patches.simulate(platform, {"node": lambda here, _original: here.hostname, "processor": _on_the_machine})

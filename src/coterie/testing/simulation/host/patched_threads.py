@@ -1,7 +1,5 @@
 """Replacements for threads, thread pools and `time.sleep`. `loop.threads` schedules the threads."""
 
-from __future__ import annotations
-
 import _thread
 import asyncio
 import concurrent.futures.thread
@@ -24,8 +22,6 @@ from ..errors import refuse
 from ..loop.threads import SimulatedThread, running_thread, wait_until
 from .environment import Environment
 from .patches import Patches, current_environment, outside, refused
-
-__all__ = ["after_round_trip", "patch"]
 
 _ROUND_TRIP_S = 0.001
 _RAW = refused("a thread of the module _thread", "use threading.Thread")

@@ -1,7 +1,5 @@
 """Replacements for clocks, `random`, `os.urandom` and UUIDs, which make them repeatable on each host."""
 
-from __future__ import annotations
-
 import ctypes
 import datetime as dt
 import gc
@@ -17,8 +15,6 @@ from weakref import WeakKeyDictionary
 
 from .environment import Environment
 from .patches import Patches, Replacement, current_environment
-
-__all__ = ["patch"]
 
 
 def patch(patches: Patches) -> None:

@@ -1,14 +1,10 @@
 """Turns off TLS for connections to fakes of external servers, which have no certificates."""
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Callable, Container
 
 from .environment import Environment
 from .patches import Patches
-
-__all__ = ["patch"]
 
 
 def patch(patches: Patches, names: Container[str]) -> None:

@@ -5,8 +5,6 @@ process. All other code gets the original, so the test runner is undisturbed. Na
 (`from time import monotonic`) are replaced as well.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import sys
@@ -15,16 +13,14 @@ from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from importlib.machinery import ModuleSpec, PathFinder
 from types import ModuleType
-from typing import Any, NamedTuple, NoReturn, TypeAlias
+from typing import Any, NamedTuple, NoReturn
 
 from ..errors import is_own, refuse
 from ..loop.scope import THREADS, running_loop
 from ..network.loop import SimulationLoop
 from .environment import Environment
 
-__all__ = ["Patches", "Replacement", "current_environment", "outside", "refused"]
-
-Replacement: TypeAlias = Callable[..., object]
+type Replacement = Callable[..., object]
 """The simulated version of a function. Takes the environment, the original function and its arguments."""
 
 _OWN = __name__.rpartition(".host")[0]
@@ -41,7 +37,7 @@ def current_environment() -> Environment | None:
 
 
 @contextmanager
-def outside() -> Generator[None, None, None]:
+def outside() -> Generator[None]:
     """Let the code of the block see the real machine."""
     loop = asyncio._get_running_loop()
     asyncio._set_running_loop(None)

@@ -1,7 +1,5 @@
 """Hosts and the processes that run on them."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import enum
@@ -20,8 +18,6 @@ from ..network.stack import Stack
 from .disk import Disk
 from .environment import Environment, HostClock
 from .files import Files
-
-__all__ = ["Host", "Main", "Process", "ProcessState"]
 
 Main = Callable[..., Coroutine[Any, Any, object]]
 
@@ -88,7 +84,7 @@ class Process(Environment):
             await self.main(*self.args)
         except asyncio.CancelledError:
             pass
-        except (SystemExit, KeyboardInterrupt):
+        except SystemExit, KeyboardInterrupt:
             raise
         except BaseException as error:  # noqa: BLE001 - `World.check_processes` raises it
             self.error = error

@@ -6,8 +6,6 @@ subprocesses inherit it. The kernel sends SIGSYS in place of the call; the handl
 and lets the call fail. This guards against accidents, not against attackers.
 """
 
-from __future__ import annotations
-
 import _socket
 import ctypes
 import errno
@@ -24,8 +22,6 @@ from types import FrameType
 from typing import Any, NamedTuple
 
 from ..errors import Refused, os_error, own_place
-
-__all__ = ["bridging", "checking_sandbox", "connect_own", "is_bridging", "is_sealed", "note_attempt", "seal"]
 
 
 class _Machine(NamedTuple):
@@ -123,7 +119,7 @@ def seal() -> None:
 
 
 @contextmanager
-def checking_sandbox() -> Generator[None, None, None]:
+def checking_sandbox() -> Generator[None]:
     """Raise `Refused` after the block if the program tried a real connection, even if it caught the error."""
     try:
         yield
@@ -142,7 +138,7 @@ def note_attempt(what: str, frame: FrameType | None = None) -> Refused:
 
 
 @contextmanager
-def bridging() -> Generator[None, None, None]:
+def bridging() -> Generator[None]:
     """Answer a driver's `connect` within the block with EINPROGRESS. The block must not wait.
 
     The caller then puts a socket of its own in the place of the driver's.

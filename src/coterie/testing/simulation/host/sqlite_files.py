@@ -4,8 +4,6 @@ They are real files in a folder of their own, so locks and journals behave as th
 never waits: a thread that meets a lock sleeps in virtual time, and tries again.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import shutil
@@ -17,7 +15,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from functools import cache, partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple, Self, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, Self
 from urllib.parse import parse_qs, unquote, urlsplit
 
 from coterie._core.kernel.settings.config import DEFAULT_URL
@@ -32,10 +30,6 @@ from .sqlite_functions import make_repeatable
 
 if TYPE_CHECKING:
     from _typeshed import StrOrBytesPath
-
-__all__ = ["URL", "SqliteFiles", "patch", "remove_folders"]
-
-T = TypeVar("T")
 
 
 class _Touched(NamedTuple):
@@ -62,8 +56,8 @@ _WRITES = frozenset({sqlite3.SQLITE_INSERT, sqlite3.SQLITE_UPDATE, sqlite3.SQLIT
 _RETRY_S = (0.001, 0.002, 0.005, 0.01, 0.015, 0.02, 0.025, 0.025, 0.025, 0.05, 0.05)
 """The pauses of SQLite's own busy handler. All later ones take 0.1 s."""
 
-_Connection: TypeAlias = sqlite3.Connection
-_Cursor: TypeAlias = sqlite3.Cursor
+_Connection = sqlite3.Connection
+_Cursor = sqlite3.Cursor
 _files_by_loop: dict[object, SqliteFiles] = {}
 
 
@@ -243,7 +237,9 @@ class _Session:
             self._files.touched[self._sql] = _Touched(used | {first}, written)
         return sqlite3.SQLITE_OK
 
-    def run(self, connection: sqlite3.Connection, sql: str, act: Callable[[], T], values: object = ()) -> T:
+    def run[T](
+        self, connection: sqlite3.Connection, sql: str, act: Callable[[], T], values: object = ()
+    ) -> T:
         """Execute the statement `sql` by calling `act`, with simulated latency and lock waits."""
         if self._only_thread not in {None, get_ident()}:
             raise sqlite3.ProgrammingError(
@@ -289,7 +285,7 @@ class _Session:
             stream = self.here.fabric.tape._stream(f"sql/latency/{self.here.hostname}")
             thread.wait(stream.spread(0.005, 0.3, calm=0.005) if stream.chance(0.1) else 0.0002)
 
-    def _when_unlocked(self, sql: str, act: Callable[[], T], *, may_wait: bool) -> T:
+    def _when_unlocked[T](self, sql: str, act: Callable[[], T], *, may_wait: bool) -> T:
         """Call `act`, and retry in virtual time while the database is locked, if `may_wait`.
 
         A transaction that has read must not wait to write, since two such transactions would deadlock.

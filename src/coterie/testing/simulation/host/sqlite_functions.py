@@ -1,15 +1,11 @@
 """Replaces SQLite's date, time and random functions with versions that use the simulated host."""
 
-from __future__ import annotations
-
 import sqlite3
 from datetime import UTC, datetime
 from functools import partial
 from typing import Any
 
 from .environment import Environment
-
-__all__ = ["make_repeatable"]
 
 _TIME_ARGUMENT = {
     "date": 0,

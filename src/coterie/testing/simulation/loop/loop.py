@@ -13,8 +13,6 @@ Callbacks run in the order in which they were scheduled. If `schedule` is set, t
 different scopes are interleaved at random. Within a scope they stay first in, first out, as asyncio requires.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import logging
@@ -24,7 +22,7 @@ from collections import deque
 from collections.abc import AsyncGenerator, Callable, Coroutine, Generator
 from contextlib import contextmanager
 from heapq import heapify, heappop, heappush
-from typing import Any, TypeVar, TypeVarTuple
+from typing import Any
 
 from ..errors import BudgetExhausted, Deadlock, Refused
 from ..tape import Stream
@@ -42,11 +40,6 @@ from .scope import (
     TimerHandle,
 )
 from .tasks import describe_waiting
-
-__all__ = ["EPOCH_S", "PASS_S", "VirtualLoop"]
-
-T = TypeVar("T")
-Ts = TypeVarTuple("Ts")
 
 EPOCH_S = 1_767_225_600.0
 """The default start date of a simulation: 2026-01-01 00:00:00 UTC, in seconds since 1970."""
@@ -110,7 +103,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     def time(self) -> float:
         return self._now
 
-    def call_soon(
+    def call_soon[*Ts](
         self, callback: Callable[[*Ts], object], *args: *Ts, context: contextvars.Context | None = None
     ) -> Any:
         self._order = order = self._order + 1
@@ -124,7 +117,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         self._ready.append(handle)
         return handle
 
-    def call_soon_threadsafe(
+    def call_soon_threadsafe[*Ts](
         self, callback: Callable[[*Ts], object], *args: *Ts, context: contextvars.Context | None = None
     ) -> Any:
         """Like `call_soon`. No lock is needed, because the loop is blocked while a simulated thread runs."""
@@ -153,7 +146,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         """Return the timers that have yet to fire."""
         return [timer for timer in self._scheduled if not timer.cancelled()]
 
-    def call_later(
+    def call_later[*Ts](
         self,
         delay: float,
         callback: Callable[[*Ts], object],
@@ -162,7 +155,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     ) -> Any:
         return self.call_at(self._now + delay, callback, *args, context=context)
 
-    def call_at(
+    def call_at[*Ts](
         self,
         when: float,
         callback: Callable[[*Ts], object],
@@ -185,7 +178,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         return timer
 
     @contextmanager
-    def within(self, scope: ProcessScope) -> Generator[None, None, None]:
+    def within(self, scope: ProcessScope) -> Generator[None]:
         """Run a block of code as if it belonged to `scope`. The block may not wait."""
         before = self.scope
         self.scope = scope
@@ -235,7 +228,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
 
     # Futures and tasks.
 
-    def create_task(
+    def create_task[T](
         self,
         coro: Generator[Any, None, T] | Coroutine[Any, Any, T],
         *,
@@ -255,7 +248,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
             made.set_name(str(name))
         return made
 
-    def new_task(
+    def new_task[T](
         self,
         coro: Generator[Any, None, T] | Coroutine[Any, Any, T],
         *,

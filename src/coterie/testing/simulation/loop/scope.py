@@ -3,37 +3,15 @@
 A scope says which process a callback belongs to: each process of a host has one, and so has the world.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 from _thread import get_ident
 from collections import deque
 from collections.abc import Callable
 from contextvars import ContextVar
-from typing import Any, TypeVar
+from typing import Any
 
 from coterie._core.replay.event_loop import DeterministicLoop
-
-__all__ = [
-    "ARGS",
-    "CALLBACK",
-    "CONTEXT",
-    "ORDER",
-    "SCOPE",
-    "THREADS",
-    "WHEN",
-    "ProcessScope",
-    "ScopedHandle",
-    "SimulatedTask",
-    "TimerHandle",
-    "drop",
-    "hold",
-    "leak",
-    "running_loop",
-]
-
-T = TypeVar("T")
 
 SCOPE: ContextVar[ProcessScope] = ContextVar("coterie_scope")
 """The simulated process that the current context belongs to. Tasks inherit it."""
@@ -132,7 +110,7 @@ class TimerHandle(ScopedHandle):
             self[LOOP].timer_cancelled()
 
 
-class SimulatedTask(asyncio.Task[T]):
+class SimulatedTask[T](asyncio.Task[T]):
     """A task that knows the scope it runs in, and hashes by the order of first use.
 
     A set of tasks, such as `asyncio.wait` returns, therefore has the same order in every run. Futures are not

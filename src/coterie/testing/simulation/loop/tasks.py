@@ -1,13 +1,9 @@
 """Lists unfinished tasks and the source lines on which they wait, for reports of deadlocks."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 
 from ..errors import is_of_program
-
-__all__ = ["describe_task", "describe_waiting", "pending_tasks"]
 
 # The original, because on hosts `asyncio.all_tasks` returns only the tasks of the host.
 _all_tasks = asyncio.all_tasks

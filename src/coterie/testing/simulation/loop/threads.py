@@ -4,8 +4,6 @@ A thread ends its turn when it sleeps, or waits for a lock or a socket. Its next
 in the scope of its process. So a pause holds it, and a kill drops it without running `finally`.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import threading
@@ -17,8 +15,6 @@ from typing import Any
 from ..errors import refuse
 from .loop import PASS_S, VirtualLoop
 from .scope import SCOPE, THREADS, ProcessScope, ScopedHandle, running_loop
-
-__all__ = ["SimulatedThread", "running_thread", "wait_until"]
 
 # The frozen threads of earlier universes do not exist in a fork, so new threads get their numbers.
 os.register_at_fork(after_in_child=THREADS.clear)

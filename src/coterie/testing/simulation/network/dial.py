@@ -1,7 +1,5 @@
 """The TCP handshake, over simulated links that may be slow, lossy or partitioned."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Callable
 
@@ -10,8 +8,6 @@ from .fabric import Fabric
 from .links import NetworkLink
 from .stack import Stack
 from .tcp import TcpEndpoint, TcpListenQueue
-
-__all__ = ["SYN_RETRIES_S", "Dialing"]
 
 SYN_RETRIES_S = (1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0)
 """The waits between attempts to connect: Linux with tcp_syn_retries = 6, 127 s in all."""

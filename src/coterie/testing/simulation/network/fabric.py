@@ -1,7 +1,5 @@
 """The simulated network: the hosts' network stacks, the links between them, partitions and DNS."""
 
-from __future__ import annotations
-
 import dataclasses
 import errno
 import socket
@@ -17,8 +15,6 @@ from ..tape import Tape
 from .links import LOOPBACK, PERFECT, Conditions, Cut, Disturbance, NetworkLink
 from .stack import Stack
 from .udp import MAX_DATAGRAM, Port
-
-__all__ = ["Fabric"]
 
 
 class Fabric:

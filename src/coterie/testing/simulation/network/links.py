@@ -5,8 +5,6 @@ TCP stream arrives late, after a retransmission timeout (RFC 6298). Datagrams ar
 by unequal latencies, reordered.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -17,8 +15,6 @@ from coterie._core.ranges import in_seconds
 from coterie.errors import InvalidArgument
 
 from ..tape import Stream
-
-__all__ = ["LOOPBACK", "PERFECT", "RTO_MAX_S", "RTO_S", "Conditions", "Cut", "Disturbance", "NetworkLink"]
 
 RTO_S = 0.2
 """TCP's initial retransmission timeout."""

@@ -4,13 +4,11 @@ asyncio uses the network in three ways: it creates sockets, resolves names, and 
 module handles the last two. `host.patched_system` replaces `socket.socket` with `SimulatedSocket`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Executor, ThreadPoolExecutor
 from contextvars import Context
-from typing import TYPE_CHECKING, Any, NoReturn, TypeVar, TypeVarTuple
+from typing import TYPE_CHECKING, Any, NoReturn
 
 from ..errors import refuse
 from ..host.environment import Environment
@@ -24,10 +22,6 @@ from .sockets import Descriptors, SimulatedSocket, Watcher
 if TYPE_CHECKING:
     from _typeshed import FileDescriptorLike
 
-__all__ = ["SimulationLoop"]
-
-T = TypeVar("T")
-Ts = TypeVarTuple("Ts")
 
 _THREADS = 32
 
@@ -145,7 +139,7 @@ class SimulationLoop(VirtualLoop):
 
     # Each process has a default executor of its own.
 
-    def run_in_executor(
+    def run_in_executor[*Ts, T](
         self, executor: Executor | None, func: Callable[[*Ts], T], *args: *Ts
     ) -> asyncio.Future[T]:
         if executor is None:
@@ -158,7 +152,7 @@ class SimulationLoop(VirtualLoop):
 
     # Signals reach the process whose code asked for them; `World.signal` sends them.
 
-    def add_signal_handler(self, sig: int, callback: Callable[[*Ts], object], *args: *Ts) -> None:
+    def add_signal_handler[*Ts](self, sig: int, callback: Callable[[*Ts], object], *args: *Ts) -> None:
         self.environment.signals[int(sig)] = (callback, args)
 
     def remove_signal_handler(self, sig: int) -> bool:

@@ -1,15 +1,11 @@
 """Simulated name resolution: `getaddrinfo`, with and without the delay of a name server."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from typing import Any
 
 from .fabric import Fabric
 from .stack import Stack
-
-__all__ = ["lookup", "lookup_now"]
 
 _SERVICES = {"http": 80, "https": 443, "domain": 53, "ssh": 22, "smtp": 25}
 _LOOKUP_S = (0.0002, 0.002)

@@ -4,8 +4,6 @@ A blocking socket suspends its simulated thread while it waits. Blocking on the 
 that would stop every host.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import socket
@@ -25,7 +23,6 @@ from .udp import Port
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer, WriteableBuffer
 
-__all__ = ["Descriptors", "SimulatedSocket", "Wakeup", "Watcher", "wait_for_sockets"]
 
 _FIRST_FD = 1 << 20
 """Above any descriptor that the operating system gives out, so that the two are never confused."""

@@ -1,7 +1,5 @@
 """A host's network stack: its IP address, its bound ports, and their cleanup after a kill or power loss."""
 
-from __future__ import annotations
-
 import errno
 import socket
 from collections.abc import Callable

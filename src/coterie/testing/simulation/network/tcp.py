@@ -8,8 +8,6 @@ peer of a machine without power sees nothing.
 Events of the network run in the scope of the world. `on_readable` and `on_writable` tell the socket.
 """
 
-from __future__ import annotations
-
 import errno
 from collections import deque
 from collections.abc import Callable
@@ -17,8 +15,6 @@ from collections.abc import Callable
 from ..errors import os_error
 from ..loop.loop import VirtualLoop
 from .links import RTO_MAX_S, RTO_S, NetworkLink
-
-__all__ = ["ANY", "GIVE_UP_S", "WINDOW", "TcpEndpoint", "TcpListenQueue", "TcpStack"]
 
 ANY = "0.0.0.0"  # noqa: S104 - what a program binds to for all addresses
 

@@ -1,14 +1,10 @@
 """The ports of UDP, where datagrams wait for a program. `Fabric` carries them there."""
 
-from __future__ import annotations
-
 import errno
 from collections import deque
 from collections.abc import Callable
 
 from ..errors import os_error
-
-__all__ = ["MAX_DATAGRAM", "RECEIVE_BUFFER", "Port"]
 
 MAX_DATAGRAM = 65_507
 """The largest payload that UDP over IPv4 carries."""

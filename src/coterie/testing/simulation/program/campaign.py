@@ -8,8 +8,6 @@
 A universe that fails is run a second time, which must give the same trace hash, and is then shrunk.
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections import Counter
@@ -153,7 +151,7 @@ class Campaign:
         self._jobs = jobs
         self._settings = settings or UniverseSettings(max_time_s=trial.duration_s + trial.settle_s + 7300.0)
 
-    def run(self) -> Generator[CampaignProgress, None, None]:
+    def run(self) -> Generator[CampaignProgress]:
         """Run simulations until one fails, yielding the progress after each. Close the generator to stop."""
         began = time.monotonic()
         requests = [UniverseRequest(seed=seed) for seed in self._seeds]

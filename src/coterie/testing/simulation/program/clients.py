@@ -1,7 +1,5 @@
 """The simulated clients. Each runs a `@sim.workload` function repeatedly until it is stopped."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from itertools import count
@@ -13,8 +11,6 @@ from ...declarations import SimulationDeclarations, Workload
 from ..nodes import connected
 from .checks.exceptions import ProgramFailure, describe_error
 from .stage import Stage
-
-__all__ = ["WorkloadClient"]
 
 _SKIPPED_RUN_S = 0.01
 """The duration of a run that shrinking has removed. Time must advance even if the workload has no pauses."""

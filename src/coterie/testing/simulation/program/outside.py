@@ -4,8 +4,6 @@ Each stand-in runs on a host with its name, which is never killed. These hosts s
 with the host that checks invariants, so that an invariant can read a stand-in's variables.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import errno
@@ -41,7 +39,6 @@ from .stage import Stage
 if TYPE_CHECKING:
     from httpx import Request
 
-__all__ = ["outside_systems", "start_outside"]
 
 _REFUSED = "refuses a request"
 _SLOW = "is slow to begin"
@@ -54,7 +51,7 @@ _WEBHOOK_ATTEMPTS = 100
 
 
 @contextmanager
-def outside_systems(stage: Stage) -> Generator[None, None, None]:
+def outside_systems(stage: Stage) -> Generator[None]:
     """Within the block, let HTTP clients reach the fake services, and refuse all unknown addresses."""
     stage.world.network.on_unknown = _refuse_address
     with closing(Patches()) as patches:
@@ -255,7 +252,7 @@ class _MockTransportFaults:
 
 
 @contextmanager
-def _outside_execution() -> Generator[None, None, None]:
+def _outside_execution() -> Generator[None]:
     """Run the block outside the caller's durable execution, whose journal would hide duplicate requests."""
     call = CURRENT.get(None)
     if call is None:

@@ -7,8 +7,6 @@ The hosts are `engine`, `node-1`, `node-2`, ..., one for each client of a worklo
 the hosts `billing-engine`, `billing-1`, `billing-2`, and so on.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import socket
@@ -49,8 +47,6 @@ from .recording.trace_events import add_to_trace
 from .stage import Stage, plugins_for, trials_of
 from .target import find_app
 from .trial import Trial
-
-__all__ = ["NETWORK_FAULTS", "scenario"]
 
 NETWORK_FAULTS = ("partition", "latency", "loss", "bandwidth", "fragment", "reset")
 """The fault classes that also hit clients. For killing a client, see `FaultInjector.can_kill`."""
@@ -183,7 +179,7 @@ async def _node(stage: Stage) -> None:
 
 
 @asynccontextmanager
-async def _faults(stage: Stage, hosts: list[str], clients: list[str]) -> AsyncGenerator[None, None]:
+async def _faults(stage: Stage, hosts: list[str], clients: list[str]) -> AsyncGenerator[None]:
     """Within the block, inject faults into `hosts`, and network faults into `clients` as well."""
     world = stage.world
     trial = stage.trial

@@ -1,7 +1,5 @@
 """The state that the parts of one simulation share (`Stage`), and the hooks for extending it (`Plugin`)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
@@ -33,8 +31,6 @@ from .recording.observers import LockHolders, RunningHandlers, recorders
 from .recording.ports import Gate, recorded
 from .recording.writes import RecentWrites
 from .trial import Trial
-
-__all__ = ["Plugin", "Stage", "plugins_for", "trials_of"]
 
 _GATEWAY_PORT = 8400
 

@@ -1,7 +1,5 @@
 """Imports the app to simulate, and checks that it declares a workload."""
 
-from __future__ import annotations
-
 import importlib
 import sys
 from operator import attrgetter
@@ -12,8 +10,6 @@ from coterie._core.node.target import load_app, module_of
 from coterie.errors import InvalidConfiguration
 
 from ...declarations import SimulationDeclarations
-
-__all__ = ["find_app", "importable"]
 
 _EXAMPLE = """add what its users do, and what must hold, to the program:
 

@@ -1,12 +1,8 @@
 """The settings of a run of `coterie sim`."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from ..nodes import SHORT_LEASE_S
-
-__all__ = ["Trial"]
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)

@@ -1,7 +1,5 @@
 """The client side of the simulated engine: its Store, Log and Rows ports."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Sequence
@@ -29,8 +27,6 @@ from coterie.errors import Outcome, Unavailable
 from ..network.stack import Stack
 from .connection import EngineConnection
 from .server import StandInServer
-
-__all__ = ["StandIn", "StandInClient", "StandInLog", "StandInRows", "StandInStore"]
 
 _PROBE_S = 2.0
 """After this long without a change, a watch checks that its subscription at the engine is still alive."""

@@ -1,12 +1,10 @@
 """A host's connection to the simulated engine, whose calls can be delayed, be lost or time out."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 from collections import deque
 from collections.abc import Callable, Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 from coterie.errors import Outcome, Unavailable
 
@@ -15,10 +13,6 @@ from ..network.links import RTO_S
 from ..network.loop import SimulationLoop
 from ..network.stack import Stack
 from .server import StandInServer
-
-__all__ = ["EngineConnection", "OneWayChannel"]
-
-T = TypeVar("T")
 
 _REQUEST_BYTES = 200
 _MAX_RETRY_S = 1.0
@@ -74,7 +68,7 @@ class EngineConnection:
         self.answers: OneWayChannel = OneWayChannel(self._loop, server.host.stack, source)
         self._pending: dict[asyncio.Future[Any], None] = {}
 
-    async def call(self, work: Callable[[], Coroutine[Any, Any, T]], *, writes: bool = False) -> T:
+    async def call[T](self, work: Callable[[], Coroutine[Any, Any, T]], *, writes: bool = False) -> T:
         """Run `work` at the engine and return what it returns.
 
         Raises what `work` raises, and `Unavailable`, with an unknown outcome if `writes`.

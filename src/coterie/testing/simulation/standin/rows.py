@@ -1,20 +1,15 @@
 """The simulated engine's `Rows` storage: three eventually consistent replicas."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
-from typing import TypeAlias
 
 from coterie._core.ports.rows import Row
 
 from ..world import World
 
-__all__ = ["LaggingRows"]
-
-_Cell: TypeAlias = tuple[int, bool, bytes]
+type _Cell = tuple[int, bool, bytes]
 """A row's state as (version number, is a tombstone, content). When replicas merge, the greater tuple wins."""
-_Cells: TypeAlias = dict[tuple[bytes, int], _Cell]
+_Cells = dict[tuple[bytes, int], _Cell]
 
 
 class LaggingRows:

@@ -1,7 +1,5 @@
 """The server side of the simulated engine: the memory engine, with optional anomalies of real engines."""
 
-from __future__ import annotations
-
 import asyncio
 import enum
 from collections.abc import Iterable
@@ -19,8 +17,6 @@ from ..storms import Injected
 from ..tape import Stream
 from ..world import World
 from .rows import LaggingRows
-
-__all__ = ["MAX_RENEWED_LEASE_S", "StandInServer", "Weakness"]
 
 MAX_RENEWED_LEASE_S = DEFAULT_LEASE_S
 """A lease of up to this length is kept alive by heartbeats, so it does not age when the time jumps."""

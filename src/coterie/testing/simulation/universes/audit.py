@@ -8,16 +8,12 @@ captured, an identifier made of an address, or a library with entropy of its own
 `Divergence` says where.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
 from ..trace import TraceEvent
 from .fork_server import Target, explore_pinned, run_pinned
 from .universe import Result, UniverseRequest, UniverseSettings
-
-__all__ = ["Divergence", "audit"]
 
 _RECORD = 1_000_000
 

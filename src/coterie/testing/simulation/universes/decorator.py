@@ -16,8 +16,6 @@ failing seeds, and tries them first the next time. To let Hypothesis generate fu
 above `@universe`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import importlib
@@ -46,8 +44,6 @@ from .finding import ShrunkFailure, investigate
 from .fork_server import ForkServer, Target
 from .forks import explore
 from .universe import Result, Scenario, UniverseRequest, UniverseSettings, Verdict
-
-__all__ = ["OPTIONS", "PytestOptions", "UniverseFailed", "scenario_of", "universe"]
 
 Test = Callable[..., Coroutine[Any, Any, object]]
 _FOLDER = Path(".coterie") / "sim"
@@ -185,7 +181,7 @@ def _target(run: Any, args: tuple[object, ...], kwargs: dict[str, object]) -> Ta
         pickle.dumps((args, kwargs))
         if not _importable(module) or _spec_at(module, path) is not run.__universe__:
             return None
-    except (AttributeError, ImportError, TypeError, ValueError, pickle.PicklingError):
+    except AttributeError, ImportError, TypeError, ValueError, pickle.PicklingError:
         return None
     return Target(f"{__name__}:_imported", (module, path, args, kwargs))
 
@@ -224,7 +220,7 @@ def _run(
 
 
 def _first_failure(
-    spec: _Spec, options: PytestOptions, explore_some: Callable[..., Generator[Result, None, None]]
+    spec: _Spec, options: PytestOptions, explore_some: Callable[..., Generator[Result]]
 ) -> Result | None:
     """Run universes until one fails, starting with the seeds that failed last time."""
     first = options.seed or 0

@@ -1,14 +1,10 @@
 """Investigates a failed simulation: checks that it is reproducible, shrinks it, and records its events."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
 from .shrink import OnRun, Runner, Shrunk, shrink
 from .universe import Result, UniverseRequest
-
-__all__ = ["ShrunkFailure", "investigate", "record"]
 
 _EVENTS = 200_000
 """How many events of a universe are kept for its diagram."""

@@ -11,8 +11,6 @@ the hash seed is 0, the time zone is UTC and, where the kernel allows it, addres
 pickled results to standard output, followed by None at the end of each batch.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import importlib
@@ -40,8 +38,6 @@ from ..host.sqlite_files import remove_folders
 from . import stable_hash
 from .forks import explore, how_it_ended
 from .universe import Result, Scenario, UniverseRequest, UniverseSettings
-
-__all__ = ["ForkServer", "Target", "explore_pinned", "main", "run_pinned"]
 
 _ADDR_NO_RANDOMIZE = 0x0040000  # A flag of personality(2).
 
@@ -93,7 +89,7 @@ def explore_pinned(
     settings: UniverseSettings | None = None,
     *,
     jobs: int = 1,
-) -> Generator[Result, None, None]:
+) -> Generator[Result]:
     """Run universes in a fork server, `jobs` at a time, and yield their results as they arrive.
 
     Closing the iterator kills the universes that are still running. Raises the same errors as
@@ -130,7 +126,7 @@ class ForkServer:
     ) -> None:
         self._kill()
 
-    def explore(self, requests: Iterable[UniverseRequest], *, jobs: int = 1) -> Generator[Result, None, None]:
+    def explore(self, requests: Iterable[UniverseRequest], *, jobs: int = 1) -> Generator[Result]:
         """Run universes, `jobs` at a time, and yield their results as they arrive.
 
         Closing the iterator kills the universes that are still running. Raises the errors of
@@ -163,7 +159,7 @@ class ForkServer:
     def _receive(self) -> Any:
         try:
             return pickle.load(self._process.stdout)  # noqa: S301 - from our own child
-        except (EOFError, pickle.UnpicklingError):
+        except EOFError, pickle.UnpicklingError:
             ending = how_it_ended(self._process.wait())
             raise SimulationError(f"the process that runs the universes {ending}") from None
 

@@ -1,7 +1,5 @@
 """Runs each simulation in a forked process, for isolation and parallelism, and kills those that hang."""
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import os
@@ -15,7 +13,7 @@ import warnings
 from collections.abc import Callable, Generator, Iterable, Iterator
 from dataclasses import dataclass, replace
 from types import FrameType
-from typing import IO, TypeVar
+from typing import IO
 
 from ...postgres.linux import die_with_parent
 from ..errors import SimulationError
@@ -33,10 +31,6 @@ from .universe import (
     result_of_hang,
     run_universe,
 )
-
-__all__ = ["explore", "how_it_ended", "run_forked", "run_sealed"]
-
-T = TypeVar("T")
 
 _OUTPUT_BYTES = 64 * 1024
 _HANG_REPORT_S = 3.0
@@ -77,7 +71,7 @@ def run_forked(
     return result
 
 
-def run_sealed(function: Callable[[], T]) -> T:
+def run_sealed[T](function: Callable[[], T]) -> T:
     """Call `function` in a fork that cannot reach real servers, and return its result or raise its error."""
     answer = tempfile.TemporaryFile()  # noqa: SIM115 - the parent reads it when the child has ended
     pid = _fork_process()
@@ -117,7 +111,7 @@ def explore(
     *,
     jobs: int = 1,
     lifeline: int | None = None,
-) -> Generator[Result, None, None]:
+) -> Generator[Result]:
     """Run universes in forked processes, `jobs` at a time; yield their results as they come.
 
     Closing the iterator kills the running universes. `lifeline` is the descriptor of an idle pipe: when its

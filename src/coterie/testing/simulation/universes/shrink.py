@@ -16,8 +16,6 @@ The universes of an app expose their workload through these streams:
     workload              changes all those seeds
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
@@ -25,8 +23,6 @@ from dataclasses import dataclass
 
 from ..tape import Edit, Edits, Tape
 from .universe import Result, UniverseRequest, Verdict
-
-__all__ = ["OnRun", "Runner", "Shrunk", "runs_of", "shrink"]
 
 Runner = Callable[[UniverseRequest], Result]
 OnRun = Callable[[int, Result], object]

@@ -12,8 +12,6 @@ import types
 import weakref
 from collections.abc import Callable
 
-__all__ = ["install", "restart"]
-
 _FIRST = 1 << 40
 """The value to which the counter that assigns object hashes is reset when a simulation starts.
 

@@ -9,8 +9,6 @@ a crash of the application or of the scenario.
 `forks` runs each universe in its own process, and `fork_server` makes universes reproducible on any machine.
 """
 
-from __future__ import annotations
-
 import contextlib
 import enum
 import gc
@@ -35,19 +33,6 @@ from ..tape import Edits, Tape
 from ..trace import TraceEvent
 from ..world import World
 from . import stable_hash
-
-__all__ = [
-    "HUNG",
-    "Inconclusive",
-    "Result",
-    "Scenario",
-    "UniverseRequest",
-    "UniverseSettings",
-    "Verdict",
-    "Violation",
-    "result_of_hang",
-    "run_universe",
-]
 
 Scenario = Callable[[World], Coroutine[Any, Any, object]]
 

@@ -1,7 +1,5 @@
 """Each topic has a name of its own in Kafka, which allows few characters."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """The URLs of RabbitMQ."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

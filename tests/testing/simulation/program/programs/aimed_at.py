@@ -1,7 +1,5 @@
 """Programs whose bugs show only if a fault meets one operation, or two clients meet each other."""
 
-from __future__ import annotations
-
 import asyncio
 import uuid
 from collections import Counter

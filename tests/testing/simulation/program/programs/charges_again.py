@@ -1,7 +1,5 @@
 """The shop makes up a new key whenever it charges: a buyer pays twice if the node dies before the answer."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 

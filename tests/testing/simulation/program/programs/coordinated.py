@@ -1,7 +1,5 @@
 """Small programs that coordinate, each with nothing wrong."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 

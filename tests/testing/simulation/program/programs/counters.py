@@ -1,7 +1,5 @@
 """Small programs, each with what it declares in order or one thing wrong."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from itertools import count

@@ -1,7 +1,5 @@
 """A program that uses topics in every way, and asserts nothing: the simulator has to judge it."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Sequence

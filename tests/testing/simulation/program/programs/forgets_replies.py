@@ -1,7 +1,5 @@
 """`counters:keyed` on nodes that find no reply again: each call runs the method."""
 
-from __future__ import annotations
-
 from counters import keyed as app
 from safeguards import switch_off
 

@@ -1,7 +1,5 @@
 """`counters:booked` with journals that neither find records nor mind them: each run does all steps."""
 
-from __future__ import annotations
-
 from counters import booked as app
 from safeguards import switch_off
 

@@ -1,7 +1,5 @@
 """`counters:toured` with journals that forget: whoever goes on with a run does all of its steps again."""
 
-from __future__ import annotations
-
 from counters import toured as app
 from safeguards import switch_off
 

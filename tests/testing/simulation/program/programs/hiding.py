@@ -1,7 +1,5 @@
 """Programs in which something goes wrong, and no exception says so. HOW and IN choose what, and where."""
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import os

@@ -1,7 +1,5 @@
 """Many buyers want two articles at once: by transactions, steps and idempotent calls, beside a slow audit."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Rate limits that are asked for much more than they give, with nothing wrong."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 

@@ -1,7 +1,5 @@
 """Expiry and batches, with nothing wrong."""
 
-from __future__ import annotations
-
 import random
 
 from coterie import App, Transaction

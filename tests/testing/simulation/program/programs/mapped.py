@@ -1,7 +1,5 @@
 """Maps a task in worker processes over a few numbers, from a step."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

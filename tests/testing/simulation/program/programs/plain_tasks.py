@@ -3,8 +3,6 @@
 With `PLAIN_BUG=handle`, the worker uses a handle, which a real one cannot. With `start`, no node can start.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import time

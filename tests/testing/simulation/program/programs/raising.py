@@ -1,7 +1,5 @@
 """A program with one of each part. RAISES names the part that raises, and ERROR what it raises."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import logging

@@ -1,7 +1,5 @@
 """A task that scans, writes and fails once. Its retry gets the scan from its journal, without that write."""
 
-from __future__ import annotations
-
 import uuid
 
 import coterie

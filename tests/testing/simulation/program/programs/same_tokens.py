@@ -1,7 +1,5 @@
 """`coordinated:locked` with leases that all have the token 1."""
 
-from __future__ import annotations
-
 from coordinated import locked as app
 from safeguards import switch_off
 

@@ -1,7 +1,5 @@
 """Scans of a map that changes meanwhile, a few entries at a time, with nothing wrong."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 

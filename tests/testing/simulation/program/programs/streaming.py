@@ -1,7 +1,5 @@
 """Streams of numbers, some of which their readers leave early, with nothing wrong."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import AsyncIterator

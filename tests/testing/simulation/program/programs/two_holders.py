@@ -1,7 +1,5 @@
 """`coordinated:locked` with queues in which the second holds as well."""
 
-from __future__ import annotations
-
 from coordinated import locked as app
 from safeguards import switch_off
 

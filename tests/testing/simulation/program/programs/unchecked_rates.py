@@ -1,7 +1,5 @@
 """`limited` with nodes that move the record of a key at once and do not notice each other."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from limited import app

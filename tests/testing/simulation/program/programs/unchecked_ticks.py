@@ -1,7 +1,5 @@
 """`coordinated:ticking` with ticks that each node decides by itself."""
 
-from __future__ import annotations
-
 from coordinated import ticking as app
 from safeguards import switch_off
 

@@ -1,12 +1,8 @@
 """The result of a failed check: the violated guarantee, and the operations that demonstrate it."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from ....history import Interval
-
-__all__ = ["BrokenPromise"]
 
 
 @dataclass(frozen=True, slots=True)

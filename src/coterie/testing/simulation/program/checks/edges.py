@@ -1,7 +1,5 @@
 """Runs simulated edge nodes, and checks that their maps converge with the central cluster's at the end."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Sequence
@@ -23,8 +21,6 @@ from ..recording.entries import RecordedOperation
 from ..trial import Trial
 from .broken import BrokenPromise
 from .replicas import ReplicaLedger
-
-__all__ = ["Edges"]
 
 _RECONNECT_S = 150.0
 """The time that an edge gets to reconnect: 60 s for a response, 60 s for a current node, 30 s of backoff."""

@@ -5,8 +5,6 @@ An observer sees the exceptions of code that Coterie runs. Other exceptions are 
 the caller, such as a web server, and in tasks and threads whose results are never retrieved.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import gc
@@ -33,8 +31,6 @@ from ...universes.universe import Violation
 from ...world import World
 from ..recording.coverage import PARTS
 from ..recording.writes import RecentWrites
-
-__all__ = ["ExceptionChecker", "ProgramFailure", "describe_error", "raise_failure"]
 
 _NOT_RETRIED: frozenset[str] = frozenset({"serve", "message"})
 """The kinds of operation that Coterie does not retry. In all others, a database conflict is harmless."""
@@ -149,7 +145,7 @@ class ExceptionChecker(Observer):
             self.judge(error, part, retried=operation.kind not in _NOT_RETRIED)
 
     @contextmanager
-    def listening(self) -> Generator[None, None, None]:
+    def listening(self) -> Generator[None]:
         """Within the block, also check exceptions that end a thread, or that a library catches and logs."""
         make = logging.getLogRecordFactory()
 

@@ -5,12 +5,10 @@ unless it reflects a write that has replaced that. A *session* is a chain of ope
 tokens on. The oracle tracks its causal past by itself, and never looks inside a token.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass, field
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from coterie.replicated.crdt import CrdtEntries, Dot
 
@@ -18,9 +16,7 @@ from ....history.checkers.causal import GUARANTEES
 from ..recording.entries import RecordedOperation
 from .broken import BrokenPromise
 
-__all__ = ["CausalPast", "DeltaWrite", "KeyHistory"]
-
-_EntryId: TypeAlias = tuple[bytes, int, int]
+type _EntryId = tuple[bytes, int, int]
 
 
 class CausalPast(NamedTuple):

@@ -1,7 +1,5 @@
 """Checks the app's promises (its `always`, `eventually` and `sometimes` conditions) from a separate host."""
 
-from __future__ import annotations
-
 import asyncio
 import dis
 import inspect
@@ -24,8 +22,6 @@ from ...universes.universe import Violation
 from ..stage import Stage
 from .exceptions import ProgramFailure, describe_error, raise_failure
 from .stuck_runs import settle_runs
-
-__all__ = ["OBSERVER", "PromiseChecker"]
 
 OBSERVER = "observer"
 _EVERY_S = (4.0, 2.0, 1.0)
@@ -120,7 +116,7 @@ class PromiseChecker:
                 try:
                     async with asyncio.timeout(_CHECK_TIMEOUT_S):
                         problem = await self._evaluate(app, declared)
-                except (CoterieError, TimeoutError):
+                except CoterieError, TimeoutError:
                     return
                 if problem is not None:
                     # It counts only if nothing changed meanwhile: a late write may have arrived.
@@ -196,7 +192,7 @@ class PromiseChecker:
                 if inspect.isawaitable(result):
                     result = await result
             _reject_lazy_result(result)
-        except (CoterieError, TimeoutError):
+        except CoterieError, TimeoutError:
             raise
         except AssertionError as error:
             text = str(error).strip().partition("\n")[0]

@@ -1,7 +1,5 @@
 """Checks the reads of eventual and causal maps during a simulation, and their convergence at its end."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections import Counter, defaultdict
@@ -28,8 +26,6 @@ from ..recording.entries import RecordedOperation
 from ..recording.history import SimulationHistory
 from .broken import BrokenPromise
 from .merged_oracle import CausalPast, KeyHistory
-
-__all__ = ["ReplicaLedger"]
 
 _POLL_S = 0.5
 

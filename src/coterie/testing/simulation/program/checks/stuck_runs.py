@@ -1,12 +1,9 @@
 """Checks that no workflow run is stuck once the faults of a simulation have ended."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import TypeVar
 
 from coterie._core.node import App
 from coterie._core.ports.context import current
@@ -22,10 +19,6 @@ from coterie.errors import CoterieError
 
 from ...universes.universe import Violation
 from .exceptions import ProgramFailure
-
-__all__ = ["SETTLE_S", "settle_runs"]
-
-T = TypeVar("T")
 
 SETTLE_S = 60.0
 """How long workflow runs get to finish after the last fault, unless they sleep or wait for a signal."""
@@ -54,7 +47,7 @@ async def settle_runs(app: App, found: Counter[str]) -> ProgramFailure | None:
     return stuck
 
 
-async def _retrying(request: Callable[[], Awaitable[T]], end_s: float) -> T:
+async def _retrying[T](request: Callable[[], Awaitable[T]], end_s: float) -> T:
     """Retry a request to the Store, because responses can still be lost shortly after the last fault."""
     while True:
         try:

@@ -1,15 +1,11 @@
 """Counts the messages of actors, and lets their reminders fire on time when time jumps."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from coterie._core.kernel.operations import Observer, Operation
 from coterie.actors.records import read_reminder
 
 from ..stage import Plugin, Stage
-
-__all__ = ["PLUGIN"]
 
 
 class _MessageCounter(Observer):

@@ -4,8 +4,6 @@ Each transaction of a handler gets one more write, a marker. The engine shows if
 if the node never learns of it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -29,8 +27,6 @@ from ..checks.stuck_runs import SETTLE_S
 from ..recording.entries import RecordedOperation
 from ..recording.history import SimulationHistory
 from ..stage import Plugin, Stage
-
-__all__ = ["PLUGIN", "EventLedger", "Events", "Handled", "Published"]
 
 _HANDLING: ContextVar[Operation | None] = ContextVar("coterie_handling", default=None)
 

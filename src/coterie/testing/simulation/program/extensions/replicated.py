@@ -1,7 +1,5 @@
 """Runs the edge nodes of a universe, and waits for the replicas of eventual and causal maps to agree."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from importlib import import_module
 
@@ -15,8 +13,6 @@ from ..checks.edges import Edges
 from ..checks.replicas import ReplicaLedger
 from ..stage import Plugin, Stage
 from ..trial import Trial
-
-__all__ = ["PLUGIN"]
 
 
 class _Replicated(Plugin):

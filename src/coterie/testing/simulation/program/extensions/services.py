@@ -1,15 +1,11 @@
 """Lists the methods of an app's services for the simulator's coverage report."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from coterie._core.node import App
 from coterie.services.catalog import services_of
 
 from ..stage import Plugin
-
-__all__ = ["PLUGIN"]
 
 
 class _Services(Plugin):

@@ -1,15 +1,11 @@
 """Two-phase commit cannot be simulated."""
 
-from __future__ import annotations
-
 from coterie._core.node import App
 from coterie.errors import InvalidConfiguration
 from coterie.two_phase import Database
 
 from ..stage import Plugin
 from ..trial import Trial
-
-__all__ = ["PLUGIN"]
 
 
 class _TwoPhase(Plugin):

@@ -6,8 +6,6 @@ was last visited. So all sites get about as many faults, and a path of recovery 
 get one.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import AsyncGenerator, Collection, Sequence
@@ -16,8 +14,6 @@ from typing import NamedTuple
 
 from ...storms import Storm
 from ...world import CLASSES, World
-
-__all__ = ["AIMED", "FAULTS", "TIME", "AimedFault", "FaultInjector"]
 
 AIMED = "aimed"
 """The name of the fault class whose faults hit a specific operation instead of a random moment."""
@@ -68,7 +64,7 @@ class FaultInjector:
         self._longest_delay_s = delays.choose((0.005, 0.05, 0.5))
 
     @asynccontextmanager
-    async def active(self) -> AsyncGenerator[None, None]:
+    async def active(self) -> AsyncGenerator[None]:
         """Enable aimed faults within the `async with` block. Leaving it ends all ongoing aimed faults."""
         async with self._world.storm(0.0, classes=(), most=0) as storm:
             self._storm = storm

@@ -1,7 +1,5 @@
 """Finds the future timers, schedule ticks and expiries of a simulation, so that time jumps stop at them."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from functools import lru_cache
@@ -19,8 +17,6 @@ from coterie._core.storage.names import unquoted
 
 from ...loop.scope import TimerHandle
 from ..stage import Stage
-
-__all__ = ["HOUR_S", "DueTimes"]
 
 HOUR_S = 3600.0
 _POLLS_S = 660.0

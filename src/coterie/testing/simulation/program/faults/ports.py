@@ -1,12 +1,9 @@
 """Wrappers of the Store, Log and Wire ports that inject faults into commits, publishes and calls."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Generic, TypeVar
 
 import msgspec
 
@@ -20,11 +17,6 @@ from coterie.errors import CoterieError, Outcome, Unavailable
 
 from ...errors import own_place
 from .aimed import FaultInjector
-
-__all__ = ["with_faults"]
-
-T = TypeVar("T")
-P = TypeVar("P")
 
 _PAUSED = "is paused"
 _HELD_UP = "is held up"
@@ -61,7 +53,7 @@ class _Sender:
         self._host = host
         self._late: list[asyncio.Task[None]] = []
 
-    async def send_with_delays(self, send: Callable[[], Awaitable[T]]) -> T:
+    async def send_with_delays[T](self, send: Callable[[], Awaitable[T]]) -> T:
         """Send a request with random delays before and after it, to provoke races."""
         delay_s = self._injector.delay_s(self._host)
         if delay_s:
@@ -72,7 +64,7 @@ class _Sender:
             await asyncio.sleep(delay_s)
         return response
 
-    async def send_with_faults(self, site: str, send: Callable[[], Awaitable[T]]) -> T:
+    async def send_with_faults[T](self, site: str, send: Callable[[], Awaitable[T]]) -> T:
         """Send a request that has side effects, and possibly inject a fault into it."""
         injector = self._injector
         host = self._host
@@ -110,7 +102,7 @@ async def _send_and_drop_response(
         await send()
 
 
-class _Port(Generic[P]):
+class _Port[P]:
     """The base class of the port wrappers. It delegates all methods that are not overridden."""
 
     def __init__(self, inner: P, sender: _Sender) -> None:
@@ -128,7 +120,7 @@ class _Store(_Port[Store]):
     def scan(self, prefix: str, *, after: str = "", limit: int = 1000) -> Awaitable[Page]:
         return self._read(prefix, partial(self._inner.scan, prefix, after=after, limit=limit))
 
-    def _read(self, key: str, read: Callable[[], Awaitable[T]]) -> Awaitable[T]:
+    def _read[T](self, key: str, read: Callable[[], Awaitable[T]]) -> Awaitable[T]:
         if key.partition("/")[2].startswith("map/"):
             return self._sender.send_with_delays(read)
         return read()

@@ -4,8 +4,6 @@ No single setting finds all bugs: a race needs few faults, and a recovery bug ne
 draws its own settings (swarm testing, Groce et al., 2012).
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 
@@ -17,8 +15,6 @@ from ...tape import Tape
 from ...world import swarm
 from ..trial import Trial
 from .aimed import AIMED
-
-__all__ = ["ClientRhythm", "faults_of", "with_lease", "with_length"]
 
 _RUNS = (32, 32, 32, 32, 32, 40, 40, 48, 48, 64, 80, math.inf)
 """The possible simulation lengths, in workload runs. Most are short, so that more settings get tried."""

@@ -5,14 +5,11 @@ the next due time, so that timers fire on time. Heartbeats are skipped, and the 
 renewed are extended instead. Decision 68 lists the rejected alternatives.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Generator, Sequence
 from contextlib import closing, contextmanager, nullcontext
 from datetime import UTC, datetime, timedelta
 from itertools import pairwise
-from typing import TypeVar
 from weakref import WeakSet
 from zoneinfo import ZoneInfo
 
@@ -31,10 +28,6 @@ from ...tape import Stream
 from ..stage import Stage
 from .aimed import AIMED, TIME
 from .due_times import HOUR_S, DueTimes
-
-__all__ = ["TimeJumps"]
-
-T = TypeVar("T")
 
 _MAX_JUMPS = 4
 _EVENT_BUDGET = (20_000, 400_000)
@@ -72,7 +65,7 @@ class TimeJumps:
         self._storm = Storm(stage.world.loop, Plan(()), lambda _: None)
 
     @contextmanager
-    def prepared(self) -> Generator[None, None, None]:
+    def prepared(self) -> Generator[None]:
         """Set the start date, and track the leases created within the block, which jumps must extend."""
         if not self._is_on:
             yield
@@ -105,7 +98,7 @@ class TimeJumps:
             return _MAX_JUMPS
         return 1 if self._due(DueTimes.retentions) else 0
 
-    def _due(self, find: Callable[[DueTimes], list[T]]) -> list[T]:
+    def _due[T](self, find: Callable[[DueTimes], list[T]]) -> list[T]:
         """Return what `find` finds in all apps."""
         return [found for each in self._due_times for found in find(each)]
 

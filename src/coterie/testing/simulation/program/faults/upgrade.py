@@ -1,12 +1,8 @@
 """Rolling upgrades: hosts begin with an old version of the program and are restarted with the new one."""
 
-from __future__ import annotations
-
 import asyncio
 
 from ..stage import Stage
-
-__all__ = ["begin_with_old", "upgrade"]
 
 _LEAVE_S = 10.0
 """How long a node may take to finish its calls. Then it is killed."""

@@ -1,7 +1,5 @@
 """Worker processes for tasks with `process=True`: one for each call, which a fault may kill."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import socket
@@ -17,8 +15,6 @@ from ...host.process import ProcessState
 from ...world import World
 from ..checks.exceptions import ExceptionChecker
 from .aimed import FaultInjector
-
-__all__ = ["workers_block"]
 
 _WORKERS = 4
 _DURING = "loses a worker process"

@@ -1,7 +1,5 @@
 """Tracks which methods, steps and handlers of a program ran, so that the report can list untested ones."""
 
-from __future__ import annotations
-
 import ast
 import inspect
 import sys
@@ -17,8 +15,6 @@ from coterie._core.node import App
 from coterie._core.schedules import Schedule
 from coterie._core.tasks.steps import step
 from coterie._core.tasks.workflow import Workflow, declared_workflows
-
-__all__ = ["PARTS", "Coverage", "parts_of"]
 
 PARTS: dict[str, str] = {
     "serve": "method",

@@ -1,7 +1,5 @@
 """The entries of a `SimulationHistory`: recorded reads, commits, calls, lock acquisitions and so on."""
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import dataclass, field
 from typing import Any, Protocol
@@ -9,22 +7,6 @@ from typing import Any, Protocol
 from coterie._core.ports.store import Fence
 
 from ....history import NEVER, Interval
-
-__all__ = [
-    "FencedWrite",
-    "IdempotentCalls",
-    "LockAcquisition",
-    "ObservedCall",
-    "ObservedCommit",
-    "ObservedRate",
-    "ObservedRead",
-    "ObservedScan",
-    "ObservedStream",
-    "RateGrant",
-    "RateHistory",
-    "RecordedOperation",
-    "TickRun",
-]
 
 
 @dataclass(slots=True, eq=False)

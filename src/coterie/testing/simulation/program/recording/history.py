@@ -4,11 +4,9 @@ Each value that is written to a map gets the number of its write. So no two writ
 shows which one it saw. The program never sees the numbers.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import msgspec
 
@@ -37,10 +35,6 @@ from .entries import (
     RecordedOperation,
     TickRun,
 )
-
-__all__ = ["DELETED", "TAG_BYTES", "SimulationHistory", "text_of"]
-
-T = TypeVar("T")
 
 TAG_BYTES = 8
 DELETED = 0
@@ -162,7 +156,7 @@ class SimulationHistory:
         self.operations.append(noted)
         return True
 
-    def add(self, item: T, to: list[T]) -> None:
+    def add[T](self, item: T, to: list[T]) -> None:
         """Append `item` to the list `to`, or mark the history as full if that list is at the size limit."""
         if len(to) < self._limit:
             to.append(item)
@@ -403,5 +397,5 @@ def text_of(value: bytes) -> str:
     """Return a stored value in a few characters, for reports."""
     try:
         return show(msgspec.msgpack.decode(without_deadline(value)), _SHOWN)
-    except (msgspec.DecodeError, UnicodeDecodeError, ValueError):
+    except msgspec.DecodeError, UnicodeDecodeError, ValueError:
         return show(repr(value), _SHOWN)

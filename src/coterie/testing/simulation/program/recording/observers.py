@@ -1,9 +1,7 @@
 """Observers that record lock acquisitions, idempotent calls, ticks, scans and rate limits in the history."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
-from typing import Any, TypeAlias
+from typing import Any
 
 from coterie._core.effects import recording
 from coterie._core.kernel.operations import Observer, Operation
@@ -15,9 +13,7 @@ from ...loop.scope import ProcessScope, drop
 from .entries import LockAcquisition, ObservedScan, RateGrant, RateHistory, RecordedOperation, TickRun
 from .history import SimulationHistory
 
-__all__ = ["LockHolders", "RunningHandlers", "Snapshot", "recorders"]
-
-Snapshot: TypeAlias = Callable[[str], ChangeBatch]
+type Snapshot = Callable[[str], ChangeBatch]
 """Returns all entries under a prefix as the engine itself has them at this moment."""
 
 

@@ -1,12 +1,10 @@
 """Wrappers of the Store and Wire ports that record operations in a `SimulationHistory`."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
 from contextlib import aclosing
 from contextvars import ContextVar
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -19,10 +17,6 @@ from coterie.errors import CoterieError, Outcome
 
 from .entries import FencedWrite, ObservedCall, ObservedRead
 from .history import TAG_BYTES, SimulationHistory
-
-__all__ = ["SERVED", "Gate", "RecordedStore", "RecordedWire", "recorded"]
-
-T = TypeVar("T")
 
 SERVED: ContextVar[ObservedCall | None] = ContextVar("served", default=None)
 """The recorded call that the current task is handling, if any."""
@@ -89,7 +83,7 @@ class RecordedStore:
     def guarantees(self) -> StoreGuarantees:
         return self._inner.guarantees
 
-    async def _guarded(self, work: Callable[[], Awaitable[T]]) -> T:
+    async def _guarded[T](self, work: Callable[[], Awaitable[T]]) -> T:
         """Run `work`. On a client, first wait for the gate to open, and count the work as in flight."""
         if self._gate is None:
             return await work()
@@ -227,7 +221,7 @@ class RecordedWire:
             history.ok(ran)
             return reply
 
-        async def stream(received: Request) -> AsyncGenerator[bytes, None]:
+        async def stream(received: Request) -> AsyncGenerator[bytes]:
             streamed = history.streamed(_strip_number(received))
             if streamed is None:
                 async with aclosing(handlers.stream(received)) as items:
@@ -312,7 +306,7 @@ class _RecordedChannel:
 
     async def stream(
         self, target: str, body: bytes, *, timeout_s: float | None, metadata: Metadata | None = None
-    ) -> AsyncGenerator[bytes, None]:
+    ) -> AsyncGenerator[bytes]:
         history = self._history
         streamed = None
         if not target.startswith("_"):

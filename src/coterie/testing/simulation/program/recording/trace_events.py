@@ -1,14 +1,10 @@
 """Copies the recorded operations into the simulation's trace, from which diagrams are drawn."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from ...world import World
 from .entries import RecordedOperation
 from .history import SimulationHistory
-
-__all__ = ["add_to_trace"]
 
 
 def add_to_trace(world: World, history: SimulationHistory, more: Iterable[RecordedOperation]) -> None:

@@ -3,8 +3,6 @@
 Writes are kept only when a failed simulation is run again with recording on, so the search is not slowed.
 """
 
-from __future__ import annotations
-
 import inspect
 import re
 from collections import deque
@@ -25,8 +23,6 @@ from ...universes.universe import Violation
 from ...world import World
 from .history import TAG_BYTES, SimulationHistory, text_of
 from .ports import SERVED
-
-__all__ = ["RecentWrites", "Write"]
 
 _KEPT = 20_000
 _SHOWN = 20
@@ -80,7 +76,7 @@ class RecentWrites:
             self._read.add(subject if is_prefix else subject + _END_OF_KEY)
 
     @contextmanager
-    def checking(self, host: str, promise: str) -> Generator[None, None, None]:
+    def checking(self, host: str, promise: str) -> Generator[None]:
         """Attribute the reads of `host` within the block to the check of the invariant `promise`."""
         self._checking_host = host
         self._read = set()
@@ -95,7 +91,7 @@ class RecentWrites:
         self._marks.setdefault(promise, (self._world.time, set()))
 
     @contextmanager
-    def explaining(self, store: MemoryStore) -> Generator[None, None, None]:
+    def explaining(self, store: MemoryStore) -> Generator[None]:
         """Watch map writes within the block. If it raises `Violation`, add the relevant ones to the trace."""
         with closing(Patches()) as patches:
             if self._world.trace.recording:

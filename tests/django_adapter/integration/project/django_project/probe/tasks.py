@@ -1,7 +1,5 @@
 """Nothing but the search for `tasks.py` imports this on a node."""
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from importlib import import_module

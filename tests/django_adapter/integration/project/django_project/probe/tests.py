@@ -1,7 +1,5 @@
 """What holds in the tests of a Django project. test_django.py runs them with `manage.py test`."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from contextlib import suppress

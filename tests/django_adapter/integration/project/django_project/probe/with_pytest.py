@@ -1,7 +1,5 @@
 """The backend for `django.tasks`, under pytest-django. test_django.py runs these with Django 6."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from datetime import timedelta
 from unittest.mock import patch
