@@ -1,10 +1,8 @@
 # Two commands do everything on a fresh machine: `make run` and `make test`. scripts/install.sh installs what
 # they need, and tests/gate.py says which target runs a test.
 
-# The system's Python is preferred if it is recent enough: pyenv builds without optimizations, and the tests then
-# take a third longer. `make PYTHON=python3.13 ...` chooses another.
-WILL_DO := import ensurepip, sys; sys.exit(sys.version_info < (3, 11))
-export PYTHON ?= $(shell /usr/bin/python3 -c '$(WILL_DO)' 2>/dev/null && echo /usr/bin/python3 || echo python3)
+# `make PYTHON=/path/to/python ...` chooses another interpreter.
+export PYTHON ?= $(if $(shell command -v python3.15),python3.15,python3)
 # Without cached byte code, each process would compile every package that it imports.
 unexport PYTHONDONTWRITEBYTECODE
 BIN := .venv/bin
@@ -17,11 +15,10 @@ PYTEST_WAITING := $(PYTEST) -n 4 --durations 25
 
 # The parts of scripts/install.sh that each target needs. A file in .venv records that a part is installed.
 installed = $(1:%=.venv/.installed-%)
-PYTHONS := $(shell sed -n 's/.*Python :: \(3\.[0-9]*\)".*/python-\1/p' pyproject.toml)
-FOR_SLOW := console-tools previous-release system-packages tls-servers $(lastword $(PYTHONS)) \
-  $(addprefix server-,pgbouncer redis)
-FOR_ALL := $(FOR_SLOW) more-system-packages $(PYTHONS) anvil celery-tests celery-versions client-generators \
-  compose containers integrations ledger-verifiers oldest-sqlalchemy promtool varnish \
+PREVIOUS_RELEASE := coterie-0.5
+FOR_SLOW := console-tools $(PREVIOUS_RELEASE) system-packages tls-servers $(addprefix server-,pgbouncer redis)
+FOR_ALL := $(FOR_SLOW) more-system-packages anvil celery-tests client-generators compose containers coterie-0.3 \
+  integrations ledger-verifiers promtool varnish \
   $(addprefix server-,cassandra consul etcd hadoop kafka lambda patroni rabbitmq spark valkey zookeeper)
 FOR_RUN := run $(addprefix server-,$(if $(findstring :,$(ENGINE)),,$(filter-out sqlite,$(subst +, ,$(ENGINE)))))
 
@@ -41,7 +38,7 @@ TESTS := tests/$(or $(FOLDER_OF_$(PACKAGE)),$(PACKAGE))
 PACKAGES := $(filter-out __pycache__,$(patsubst tests/%/,%,$(filter %/,$(wildcard tests/*/))))
 $(if $(wildcard $(TESTS)),,$(error There is no package $(PACKAGE). Choose one of: $(PACKAGES)))
 
-.PHONY: help run check test test-slow test-all universe bench docs screenshots dist format clean
+.PHONY: help run check test test-slow test-all universe bench docs screenshots dist constraints format clean
 .DEFAULT_GOAL := help
 
 help: ## Show this list
@@ -65,14 +62,14 @@ test: $(call installed,test) ## The fast tests, and a few from end to end on Pos
 test-slow: $(call installed,dev $(FOR_SLOW)) ## The rest of CI: slow tests of the core, Django and Celery, and quick simulations of extensions; needs root
 	$(PYTEST_WAITING) --tier slow $(ARGS)
 
-test-all: $(call installed,dev) ## Every test, with all seeds, engines, Pythons and integrations (PACKAGE=events, POSTGRES=14, ARGS=--cov)
+test-all: $(call installed,dev) ## Every test, with all seeds, engines and integrations (PACKAGE=events, POSTGRES=14, ARGS=--cov)
 	@$(MAKE) -s --keep-going $(call installed,$(FOR_ALL)) || echo "The tests that need what is missing will be skipped."
 	COTERIE_TEST_SEED=$(or $(COTERIE_TEST_SEED),$(shell date +%s)) $(PYTEST_WAITING) --tier all $(if $(PACKAGE),$(TESTS)) $(ARGS)
 
 universe: $(call installed,run) ## Run the example shop in 200 simulated universes of faults (ARGS=--help)
 	@$(BIN)/coterie sim examples/shop.py --checks lab.judges --universes 200 $(ARGS)
 
-bench: $(call installed,dev peers previous-release system-packages $(addprefix server-,etcd patroni pgbouncer valkey)) ## Benchmarks side by side with peers and the raw limit; prints a table, saves JSON
+bench: $(call installed,dev peers $(PREVIOUS_RELEASE) system-packages $(addprefix server-,etcd patroni pgbouncer valkey)) ## Benchmarks side by side with peers and the raw limit; prints a table, saves JSON
 	$(BIN)/python -m benchmarks $(ARGS)
 
 docs: $(call installed,dev) ## The docs site, in build/docs (ARGS=--serve shows it on this machine)
@@ -88,6 +85,10 @@ dist: $(call installed,release-tools server-valkey) ## The source archive and th
 	.venv/release/bin/uv build --quiet --python .venv/release/bin/python
 	.venv/release/bin/pytest --noconftest tests/release/check_dist.py -m 'not nightly' $(ARGS)
 
+constraints: $(call installed,run) ## Pin the latest release of every library in constraints.txt
+	$(BIN)/uv pip compile --quiet --upgrade --universal --no-annotate --custom-compile-command 'make constraints' \
+	  pyproject.toml --all-extras $(addprefix --group=,test dev bench peers docs engines integrations tools) -o constraints.txt
+
 format: $(call installed,dev console-tools) ## Format the code, and fix what the linter can
 	$(BIN)/ruff format .
 	$(BIN)/ruff check --fix .
@@ -96,7 +97,10 @@ format: $(call installed,dev console-tools) ## Format the code, and fix what the
 clean: ## Remove what the targets above have made
 	rm -rf .venv build dist .cache .coterie .mypy_cache .ruff_cache .pytest_cache .hypothesis
 
+# Make itself refuses an older Python, so that the message is the only line.
+OLDER_PYTHON = $(shell $(PYTHON) -c 'import sys; sys.version_info < (3, 15) and print(sys.version.split()[0])')
 $(call installed,run): pyproject.toml constraints.txt scripts/install.sh
+	$(if $(OLDER_PYTHON),$(error Coterie needs Python 3.15 or newer, but $(PYTHON) is $(OLDER_PYTHON). Try: make PYTHON=/path/to/python3.15 $(MAKECMDGOALS)))
 	@scripts/install.sh run && touch $@
 
 $(call installed,anvil celery-tests client-generators console-tools peers): $(call installed,dev)

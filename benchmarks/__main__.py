@@ -18,7 +18,6 @@ import msgspec
 
 from ._harness import Row, cells, show
 
-
 FOLDER = Path(__file__).parent
 RESULTS = FOLDER / "results"
 PACKAGES = ("coterie", "msgspec", "uvloop", "uvicorn", "fastapi", "aiohttp", "grpcio", "Pyro5")

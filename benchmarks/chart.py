@@ -8,7 +8,6 @@ import sys
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
-
 PANELS = {
     "orders": "Orders per CPU-second (more is better)",
     "longest interruption": "Longest interruption, in seconds",

@@ -32,7 +32,7 @@ class AllowList(Contract):
     shared = fields.StringField(required=False)
     allowed = fields.ListField(subfield=fields.StringField())
 
-    def check(self, graph: ImportGraph, verbose: bool) -> ContractCheck:
+    def check(self, graph: ImportGraph, verbose: bool, **_options: object) -> ContractCheck:
         package = self.contract_options["package"]
         shared = set(self.contract_options.get("shared", "").split())
         table = dict(line.split(":") for line in self.contract_options["allowed"])

@@ -68,6 +68,12 @@ def reset_audit_level() -> Iterator[None]:
 
 
 @pytest.fixture
+def settable_limits(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let `[gateway]` set the limits that are fixed for users, so that a test need not wait for them."""
+    monkeypatch.setattr("coterie._ops.http.config._FIXED_LIMITS", ())
+
+
+@pytest.fixture
 def postgres_url() -> str:
     """Return the URL of an engine in an empty schema of this worker's PostgreSQL."""
     return servers.postgres_url()

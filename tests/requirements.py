@@ -28,14 +28,6 @@ def program(name: str) -> str:
     return shutil.which(name, path=PATH) or not_tested(f"{name} is not installed; see scripts/install.sh")
 
 
-def python(version: str) -> str:
-    """Return the path of another Python that has Coterie, such as "3.13", or end the calling test."""
-    path = Path(__file__).parents[1] / ".venv" / "pythons" / version / "bin" / "python"
-    if not path.exists():
-        not_tested(f"Python {version} is not installed; run scripts/install.sh python-{version}")
-    return str(path)
-
-
 def require_network_namespaces() -> None:
     """End the calling test unless it can create network namespaces."""
     if obstacle := find_obstacle():

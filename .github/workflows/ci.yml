@@ -25,13 +25,13 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - uses: mamba-org/setup-micromamba@v2
         if: matrix.target == 'test-slow' || matrix.target == 'dist'
       # Root installs the system's packages, and makes network namespaces.
-      - run: sudo env "PATH=$PATH" make PYTHON=python3.11 ${{ matrix.target }}
+      - run: sudo env "PATH=$PATH" make ${{ matrix.target }}
         if: matrix.target == 'test-slow'
-      - run: make PYTHON=python3.11 ${{ matrix.target }}
+      - run: make ${{ matrix.target }}
         if: matrix.target != 'test-slow'
 
   macos:
@@ -44,5 +44,5 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.13"
-      - run: make PYTHON=python3.13 test
+          python-version-file: .python-version
+      - run: make test

@@ -1,4 +1,4 @@
-# Every test, with branch coverage, on the oldest and on the newest Python and PostgreSQL that Coterie supports.
+# Every test, with branch coverage, on the oldest and on the newest PostgreSQL that Coterie supports.
 name: Nightly
 
 on:
@@ -11,15 +11,13 @@ permissions:
 
 jobs:
   test-all:
-    name: Python ${{ matrix.python }}, PostgreSQL ${{ matrix.postgres }}
+    name: PostgreSQL ${{ matrix.postgres }}
     runs-on: ubuntu-24.04
     timeout-minutes: 240
     strategy:
       fail-fast: false
       matrix:
-        include:
-          - { python: "3.11", postgres: "14" }
-          - { python: "3.15", postgres: "18" }
+        postgres: ["14", "18"]
     steps:
       - uses: actions/checkout@v5
         with:
@@ -27,7 +25,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: ${{ matrix.python }}
+          python-version-file: .python-version
       - uses: actions/setup-go@v6
         with:
           go-version: stable
@@ -35,10 +33,10 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2
       # Root installs the system's packages, and makes network namespaces.
       - run: >
-          sudo env "PATH=$PATH" make test-all PYTHON=python${{ matrix.python }} POSTGRES=${{ matrix.postgres }}
+          sudo env "PATH=$PATH" make test-all POSTGRES=${{ matrix.postgres }}
           ARGS="--cov --cov-report=term --cov-report=html:build/coverage-report"
       - uses: actions/upload-artifact@v4
         if: ${{ !cancelled() }}
         with:
-          name: coverage-${{ matrix.python }}
+          name: coverage-${{ matrix.postgres }}
           path: build/coverage-report

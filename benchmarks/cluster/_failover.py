@@ -20,7 +20,6 @@ from lab.servers.keeper_client import tail
 from lab.servers.network import CLIENT
 from lab.servers.patroni import Patroni, start_patroni
 
-
 Route = Literal["several hosts", "HAProxy", "moving address"]
 Fault = Literal["kill", "partition", "switchover"]
 Effect = tuple[str, int]

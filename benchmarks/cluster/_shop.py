@@ -16,7 +16,6 @@ from coterie.services import client, service
 
 from .._harness import loop_factory
 
-
 _KINDS = "event", "later event", "workflow", "queued run"
 
 

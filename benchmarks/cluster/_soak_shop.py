@@ -14,7 +14,6 @@ from coterie.events import Topic, Tumbling, View
 from coterie.replicated import EventualMap, PNCounter
 from coterie.services import client, idempotent, service
 
-
 KEPT_S = 300
 BOOKS = ("workflows", "actors", "tasks", "processes", "locks", "leaders", "schedules", "views", "eventual")
 """The books of paid orders. The book `calls` also has those that were declined."""

@@ -22,7 +22,6 @@ from coterie import App
 
 from .._harness import Goal, Row, Sample, compare, loop_factory, main, start_node
 
-
 TITLE = "Waiting for an idle node, and for the takeover from a killed node, without peers"
 BEGIN_GOALS_S = {"sqlite": 0.2, "postgres": 0.2, "pgbouncer": 1.0}
 TAKEOVER_GOALS_S = {"sqlite": 1.0, "postgres": 10.0, "pgbouncer": 32.0}

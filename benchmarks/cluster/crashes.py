@@ -25,7 +25,6 @@ from coterie.services import client, idempotent, service
 
 from .._harness import Goal, Row, Sample, compare, loop_factory, main, start_node
 
-
 TITLE = "The longest wait after one of three nodes was killed, with a lease of 30 s"
 WORK_S, IN_FLIGHT = 0.1, 8
 

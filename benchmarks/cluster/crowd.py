@@ -26,7 +26,6 @@ from coterie._core.node import connect
 from .._harness import Row, figure, loop_factory, main, worker
 from ._shop import Program, program
 
-
 TITLE = "Many real nodes on one PostgreSQL, behind PgBouncer"
 NODES = 100
 AT_ONCE = 5

@@ -27,7 +27,6 @@ from lab.servers.namespaces import find_obstacle
 from .._harness import Row, figure, loop_factory, main
 from ._failover import FAULTS, ROUTES, WORK, Fault, Route, Site, deploy, numbers, work_of
 
-
 TITLE = "A failover of PostgreSQL under load: the outage, and how much later work resumes"
 _KINDS = {"tasks": "mailed", "SQL steps": "reserved", "events": "counted"}
 _GOAL_S = 15

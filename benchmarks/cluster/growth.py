@@ -31,7 +31,6 @@ from coterie.testing.simulation.standin import StandIn
 from .._harness import Goal, Row, Sample, compare, main
 from ._shop import program
 
-
 TITLE = "Growth: operations and messages of one node, by the size of the cluster"
 SIZES = (10, 30, 100)
 KINDS = OPERATIONS, CHANGES, MESSAGES = "operations", "watched changes", "messages"

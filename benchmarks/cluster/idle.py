@@ -21,7 +21,6 @@ from lab import servers as lab
 from .._harness import Goal, Row, Sample, compare, loop_factory, main, worker
 from ._idle_node import app, topics, workflows
 
-
 TITLE = "An idle node on PostgreSQL, with 30 topics and 50 workflows"
 SETTLE_S = 15
 """The server reports its counts up to 10 s late."""

@@ -18,7 +18,6 @@ from coterie import App, Node, NodeConfig
 from .._harness import Row, Sample, compare, loop_factory, main
 from ..work._postgres import Postgres
 
-
 TITLE = "A rolling release: statements for each node that is replaced"
 _PAUSE_S = 2.0
 """Long enough for every node to notice a change of the members."""

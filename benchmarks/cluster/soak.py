@@ -35,7 +35,6 @@ from coterie.services import client, idempotency_key
 from .._harness import Row, figure, loop_factory, main, start_node
 from ._soak_shop import BOOKS, KEPT_S, Declined, Desk, Order, app
 
-
 TITLE = "All blocks together on PostgreSQL, under kills, pauses and promoted standbys"
 ORDERS_PER_S = 1.5
 PATIENCE_S = 120

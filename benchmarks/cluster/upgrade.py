@@ -26,7 +26,6 @@ from coterie._core.engines.postgres.scripts import read_script
 
 from .._harness import Row, Sample, compare, figure, loop_factory, main, previous_source
 
-
 TITLE = "An upgrade of Coterie under load: the longest waits"
 _ROOT = Path(__file__).parents[2]
 _SITE = "benchmarks.cluster._upgrade_site"

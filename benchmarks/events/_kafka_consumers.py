@@ -22,7 +22,6 @@ from coterie.events import Topic
 
 from .._harness import loop_factory
 
-
 PLAIN = "confluent-kafka"
 AUTO_COMMIT = "FastStream, auto"
 BATCHES = "coterie, batches"

@@ -12,7 +12,6 @@ from datetime import UTC, datetime, timedelta
 from itertools import count, islice
 from typing import Any, NamedTuple
 
-
 START = datetime(2025, 1, 1, tzinfo=UTC)
 WINDOW_S = 10
 HOP_S = 2

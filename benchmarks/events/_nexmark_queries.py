@@ -29,7 +29,6 @@ from ._nexmark_events import (
     last_events,
 )
 
-
 _PATIENCE_S = 120.0
 """If results are still missing then, the benchmark fails."""
 _TIME = attrgetter("time")

@@ -32,7 +32,6 @@ from .._harness import Goal, Row, Sample, compare, figure, main, take_turns, wor
 from ..work.tasks import cpu_time_s, start_server
 from ._kafka_consumers import AUTO_COMMIT, BATCHES, PLAIN, Order
 
-
 TITLE = "Consuming from Kafka: CPU time, including the servers"
 PARTITIONS = 6
 KEYS = 1000

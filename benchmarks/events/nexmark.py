@@ -1,28 +1,25 @@
-"""Six queries of Nexmark over a backlog on SQLite, next to Bytewax and a plain loop.
+"""Six queries of Nexmark over a backlog on SQLite, next to a plain loop.
 
     python -m benchmarks.events.nexmark [--quick] [--json]
 
 COTERIE_BENCH_NEXMARK chooses queries, separated by commas: 1, 3, 5, 7, 8, 11.
 
-All candidates read their events from SQLite and write their results there, synced. The results must equal
-those of the plain loop. Bytewax keeps its state in memory, and Coterie commits it with the results.
+Both candidates read their events from SQLite and write their results there, synced. The results must equal
+those of the plain loop. That keeps its state in memory, and Coterie commits it with the results.
 """
 
 import asyncio
 import gc
 import os
-import sys
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from importlib.util import find_spec
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from .._harness import Row, Sample, compare, loop_factory, main, take_turns
 from ._nexmark_events import QUERIES, Event, generate
-from ._nexmark_peers import bytewax, raw
+from ._nexmark_floor import raw
 from ._nexmark_queries import measure
-
 
 TITLE = "Nexmark: events for each CPU-second, with effects once"
 
@@ -61,10 +58,7 @@ def run(quick: bool = False) -> list[Row]:
     chosen = os.environ.get("COTERIE_BENCH_NEXMARK", ",".join(known)).split(",")
     if unknown := [name for name in chosen if name not in known]:
         raise SystemExit(f"COTERIE_BENCH_NEXMARK: there is no {unknown[0]!r}; choose from {', '.join(known)}")
-    candidates: dict[str, Candidate] = {"Bytewax": bytewax, "coterie": coterie, "raw": raw}
-    if not find_spec("bytewax"):
-        sys.stderr.write("NOT MEASURED: Bytewax. `make bench` installs it, up to Python 3.12.\n")
-        del candidates["Bytewax"]
+    candidates: dict[str, Candidate] = {"coterie": coterie, "raw": raw}
     return [row for name in chosen for row in speed(int(name), candidates, quick=quick)]
 
 

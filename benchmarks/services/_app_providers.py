@@ -22,7 +22,6 @@ from coterie.services import service
 from .._harness import PREVIOUS, loop_factory
 from .http import HOST, Order, serve_aiohttp, serve_with_uvicorn
 
-
 TOKEN = "a-token-for-this-benchmark"
 BY_HAND = "httpx, FastAPI"
 WITH_TOKEN = "coterie"

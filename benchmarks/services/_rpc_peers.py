@@ -15,7 +15,6 @@ import msgspec
 from coterie import App
 from coterie.services import client, service
 
-
 HOST = "127.0.0.1"
 CLUSTER_KEY = "cluster1_" + "0" * 64
 Call = Callable[["Order"], Awaitable["Receipt"]]

@@ -28,7 +28,6 @@ from ..work.tasks import cpu_time_s, start_server
 from ._app_providers import BY_HAND, SERVERS, WITH_API_KEY, WITH_TOKEN
 from .http import Order
 
-
 TITLE = "A call to another app by URL"
 
 Call = Callable[[], Awaitable[object]]

@@ -21,7 +21,6 @@ from coterie.services import ServiceSettings, service
 
 from .._harness import Goal, Row, Sample, compare, loop_factory, main, take_turns, worker
 
-
 TITLE = "POST of a small dataclass over HTTP"
 HOST = "127.0.0.1"
 BODY = b'{"order":{"id":"order-000001","sku":"green-tea","quantity":2,"amount":1990}}'

@@ -21,7 +21,6 @@ from coterie.services import service
 
 from .._harness import Goal, Row, Sample, compare, loop_factory, main, worker
 
-
 TITLE = "Overload: calls that are answered in time, at three times the capacity"
 CAPACITY, DEADLINE_S, CONNECTIONS = 40, 5.0, 700
 

@@ -2,7 +2,6 @@
 
     python -m benchmarks.services.rpc [--quick] [--json]
 
-The goal holds for the newest Python. Python 3.11 has no eager tasks, so calls are slower there.
 
 `coterie` is a node and a caller as people run them: a typed client, the TCP wire, a service.
 `raw` is the limit: what one could write by hand for this one call and nothing else, with asyncio
@@ -33,7 +32,6 @@ import psutil  # type: ignore[import-untyped]
 
 from .._harness import Goal, Row, Sample, compare, loop_factory, main, take_turns
 from ._rpc_peers import CANDIDATES, CLIENTS, ORDER, RECEIPT, SERVERS, Call, load_pyro, serve_pyro
-
 
 TITLE = "Calls between processes: a small dataclass in, a small dataclass back"
 GOALS = (Goal("coterie", of="grpc.aio", at_least=15),)

@@ -19,7 +19,6 @@ from coterie import App
 from .._harness import loop_factory
 from ._task_programs import say
 
-
 _BARE_TABLE = """
 CREATE TABLE jobs (id bigserial PRIMARY KEY, cpu_ms float8, status text DEFAULT 'queued');
 CREATE INDEX ON jobs (id) WHERE status = 'queued';

@@ -16,7 +16,6 @@ from coterie.types import Starter
 from .._harness import worker
 from ._cell_programs import Shop
 
-
 PROGRAMS = "work._cell_programs"
 _COUNT = "SELECT count(*) FROM coterie.runs WHERE task = %s AND status = %s"
 _numbers = itertools.count()

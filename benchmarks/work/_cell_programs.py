@@ -22,7 +22,6 @@ from coterie import App, sleep
 from .._harness import loop_factory
 from ._task_programs import say
 
-
 PER_NODE = 4
 SQL_IN_FLIGHT = (16, 64)
 MANY_QUEUES = "shop-with-many-queues"

@@ -9,7 +9,6 @@ from aiohttp import web
 
 from ._checkout import Order
 
-
 ARTICLES = ("tea", "coffee", "cocoa", "sugar", "milk")
 STOCK = dict.fromkeys(ARTICLES, 10**8) | {"honey": 0}
 

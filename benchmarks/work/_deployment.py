@@ -19,7 +19,6 @@ from .._harness import Sample, take_turns
 from ._postgres import Postgres
 from .tasks import cpu_time_s, read_waits, start_server
 
-
 _SITE = "benchmarks.work._site"
 _NODE = "django coterie run --processes=4 --http=off --log-level=error"
 _CELERY = f"celery --quiet --app={_SITE} worker --concurrency=4"

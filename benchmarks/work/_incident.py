@@ -17,7 +17,6 @@ from coterie._core.runs.state import Parent, Routing, RunRecord, RunRequest
 
 from ._postgres import Postgres
 
-
 SPAN_S = 7 * 86400
 """The runs were started during this time."""
 ORIGINALS = 1000

@@ -9,7 +9,6 @@ from lab import servers as lab
 
 from .tasks import start_server
 
-
 _SETTINGS = {
     "shared_preload_libraries": "pg_stat_statements",
     "max_connections": "200",

@@ -2,7 +2,6 @@
 
 from coterie import App
 
-
 app = App("bench")
 
 

@@ -26,7 +26,6 @@ from coterie import App, Node, NodeConfig
 
 from .._harness import loop_factory
 
-
 IN_FLIGHT = 64
 CELERY_WORKER = [
     "--quiet",

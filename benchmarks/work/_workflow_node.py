@@ -21,7 +21,6 @@ from coterie._core.ports.context import CURRENT
 
 from .._harness import Sample, loop_factory
 
-
 STEPS = 5
 
 app = App("bench")

@@ -24,7 +24,6 @@ from coterie._core.system import SystemEntropy
 
 from ._workflow_node import STEPS, nothing
 
-
 Turn = Callable[[], Awaitable[object]]
 
 

@@ -30,7 +30,6 @@ from coterie.testing import Cluster
 
 from .._harness import Goal, Row, Sample, compare, loop_factory, main, take_turns
 
-
 TITLE = "Agents: the CPU time of a turn, and the delay of a token"
 TURNS = 20
 
@@ -121,7 +120,7 @@ def run(quick: bool = False) -> list[Row]:
             ways["dbos"] = partial(cost, on_dbos(folder), count)
         else:
             sys.stderr.write("NOT MEASURED: dbos. `make bench` installs it.\n")
-        costs = take_turns({name: lambda way=way: runner.run(way()) for name, way in ways.items()}, rounds=3)  # type: ignore[misc]
+        costs = take_turns({name: lambda way=way: runner.run(way()) for name, way in ways.items()}, rounds=3)
         goals = [Goal("coterie", of="dbos", at_most=1)] * ("dbos" in ways)
         delays = {"coterie": [runner.run(delay(100 * count))]}
         if "dbos" in ways:

@@ -24,7 +24,6 @@ from .._harness import Row, Sample, compare, main, take_turns, worker
 from ._backlog_workers import Program
 from .tasks import cpu_time_s, read_waits, start_server
 
-
 TITLE = "A backlog of short tasks"
 TASKS = {0: 3000, 1: 1500, 10: 400}
 """How many tasks are measured, by the milliseconds for which each computes."""

@@ -21,7 +21,6 @@ from .._harness import Goal, Row, Sample, compare, figure, main, percentile, sta
 from ._incident import ORIGINALS, app, copy_rows, recount, store_runs
 from ._postgres import Postgres
 
-
 TITLE = "The console in a browser"
 
 _ROUNDS = 3

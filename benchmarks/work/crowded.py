@@ -29,7 +29,6 @@ from ._cell import PROGRAMS, Cell, Process
 from ._cell_programs import MANY_QUEUES
 from ._postgres import Postgres
 
-
 TITLE = "A crowded table: keys at their limit, and watching a backlog"
 TASKS = 12
 SAMPLER_PERIOD_S = 30

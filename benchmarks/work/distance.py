@@ -34,7 +34,6 @@ from ._cell_programs import PER_NODE, SQL_IN_FLIGHT, connect_pgqueuer
 from .backlog import INSERTS
 from .tasks import start_server
 
-
 TITLE = "With distance: producers, nodes and cells, when commits wait for a standby"
 ROUND_TRIP_S = 0.005
 STANDBY_ROUND_TRIP_S = 0.1

@@ -21,7 +21,6 @@ from contextlib import ExitStack
 from .._harness import Goal, Row, Sample, compare, main
 from ._deployment import Cost, Deployment, measure_by_turns
 
-
 TITLE = "Tasks in Django: their cost beside Celery's"
 
 

@@ -17,7 +17,6 @@ from .._harness import Goal, Row, Sample, compare, loop_factory, main
 from ._postgres import Postgres
 from ._task_programs import repeat
 
-
 TITLE = "More nodes on one queue: the pace that each keeps"
 ROUND_TRIP_S = 0.1
 TASK_S = 10 * ROUND_TRIP_S

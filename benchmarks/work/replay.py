@@ -18,7 +18,6 @@ from coterie.testing import Cluster
 
 from .._harness import Row, figure, loop_factory, main
 
-
 TITLE = "Replaying 10,000 steps"
 STEPS = 10_000
 

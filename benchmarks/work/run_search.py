@@ -37,7 +37,6 @@ from .._harness import Goal, Row, Sample, compare, figure, main, start_node
 from ._incident import ORIGINALS, SPAN_S, app, copy_rows, relay, relayed, store_runs
 from ._postgres import Postgres
 
-
 TITLE = "Finding and counting runs, and pausing a queue"
 
 _ROUNDS = 8

@@ -62,7 +62,6 @@ from ._checkout_audit import STOCK, Books, Provider, audit, make_order
 from ._workflow_peers import find_program, free_ports, register, start_restate, start_temporal
 from .tasks import cpu_time_s
 
-
 TITLE = "The whole shop: its cost, and what SIGKILL of a worker does to it"
 PROGRAMS = Path(__file__).with_name("_checkout")
 OURS = ("coterie", "coterie_sql")

@@ -40,7 +40,6 @@ from .._harness import PREVIOUS, Goal, Row, Sample, compare, loop_factory, main,
 from . import _task_calls as calls
 from ._task_programs import IN_FLIGHT, repeat
 
-
 TITLE = "Tasks: jobs for each CPU-second, and how soon they start"
 PEERS = {"celery": 1, "dbos": 1, "pgqueuer": IN_FLIGHT, "procrastinate": IN_FLIGHT}
 """How many jobs the sender of each peer has in flight."""

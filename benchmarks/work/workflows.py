@@ -33,7 +33,6 @@ from .._harness import Goal, Row, Sample, compare, loop_factory, main, take_turn
 from . import _workflow_node as program
 from ._workflow_peers import installed_peers
 
-
 TITLE = "Workflows: steps a second, and recovery time"
 COMMITS = program.STEPS + 1
 TIMES_DBOS = {"sqlite": 35, "postgres": 10}

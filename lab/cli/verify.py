@@ -29,7 +29,6 @@ from ..verify.workloads import DEFAULT_WORKLOADS
 from .servers import engine_settings
 from .verify_report import JsonReport, TextReport, VerifyReport
 
-
 _FOLDER = Path(".coterie") / "verify"
 
 

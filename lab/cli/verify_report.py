@@ -14,7 +14,6 @@ from ..verify import Judgement, Report, Run, VerifyConfig
 from ..verify.report import WorkloadReport
 from ..verify.tally import sparkline
 
-
 _TIMELINE_WIDTH = 40
 """How many characters a timeline has."""
 _STYLES = {"KEPT": "green", "BROKEN": "bold red", "OBSERVED": "yellow", "UNDECIDED": "yellow"}

@@ -9,7 +9,6 @@ from coterie._core.ports.clock import Clock
 
 from .suite import HANG_S, Suite, check, expect
 
-
 _CLOCK_SLACK_S = 0.003
 """Timers of a loop may fire early by its clock's resolution, a millisecond on some."""
 

@@ -13,7 +13,6 @@ from coterie._core.ports.entropy import Entropy
 
 from .suite import Suite, check, expect, expect_equal
 
-
 _CROCKFORD = set("0123456789ABCDEFGHJKMNPQRSTVWXYZ")
 
 

@@ -20,7 +20,6 @@ from typing import Any, ClassVar, overload
 
 from coterie.errors import CoterieError, Outcome
 
-
 HANG_S = 15.0
 """The timeout for an event that a check expects. It only detects hangs, and does not test speed."""
 _POLL_S = 0.005

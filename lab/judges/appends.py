@@ -12,7 +12,6 @@ from coterie.testing.history import NEVER, Interval
 from coterie.testing.simulation.program.recording.entries import ObservedCommit, RecordedOperation
 from coterie.testing.simulation.program.recording.history import DELETED, SimulationHistory
 
-
 _MAX_ELEMENTS = 1_000_000
 """The maximum total length of the lists returned by non-transactional reads. Further reads are left out."""
 

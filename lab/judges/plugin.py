@@ -14,7 +14,6 @@ from .rates import not_judged
 from .topics import judge_topics
 from .watches import Journal, RunRecords, Schedules
 
-
 _JOURNALS = ("reply/~", "journal/", "runs/log/", "topic/done/", "actor/step/")
 
 

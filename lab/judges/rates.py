@@ -23,7 +23,6 @@ from coterie.testing.simulation.program.checks.broken import BrokenPromise
 from coterie.testing.simulation.program.recording.entries import RateGrant, RateHistory
 from coterie.testing.simulation.program.recording.history import SimulationHistory
 
-
 _MAX_SKEW_S = 60.0
 """The largest clock skew at which rate limits are checked. The rate limiter tolerates as much."""
 _ROUNDING_S = 2.5e-7

@@ -26,7 +26,6 @@ from coterie.testing.simulation.program.checks.broken import BrokenPromise
 from coterie.testing.simulation.program.extensions.events import EventLedger, Handled
 from coterie.testing.simulation.program.recording.history import text_of
 
-
 type _Stored = Mapping[tuple[int, int], Record]
 """The records of a topic by partition and offset."""
 

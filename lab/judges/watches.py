@@ -19,7 +19,6 @@ from coterie._core.storage.names import unquoted
 from coterie.events.consuming.parked import BATCH, PARKED
 from coterie.testing.simulation.program.recording.history import SimulationHistory
 
-
 _RUN_RECORD_KEY = re.compile(r"/run/[^~][^/]*/[^/]+/$")
 
 

@@ -10,7 +10,6 @@ from typing import Any
 
 from .network import Address
 
-
 _TIMEOUT_S = 2.0
 
 

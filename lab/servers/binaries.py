@@ -16,7 +16,6 @@ from coterie.testing.postgres.programs import newest_first
 
 from .errors import LabError
 
-
 _VERSION = re.compile(r"\d+(?:\.\d+)+")
 
 

@@ -13,7 +13,6 @@ from .binaries import Recipe
 from .driver import Driver, Member
 from .errors import LabError
 
-
 _VERSION = "5.0.9"
 _OPENED = (
     *(

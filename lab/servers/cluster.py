@@ -18,7 +18,6 @@ from .keeper_client import KeeperHandle, tail
 from .network import CLIENT, Address, Conditions, Network, NetworkKind
 from .tls import Certificates, make_certificates
 
-
 # A poll is not free (with PostgreSQL it starts a process), so the pauses between polls grow.
 _FIRST_POLL_S = 0.02
 _LONGEST_POLL_S = 0.25

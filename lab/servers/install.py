@@ -21,7 +21,6 @@ from .binaries import Binary, Recipe, home, unpacked
 from .errors import LabError
 from .registry import DRIVERS, find, recipe_of
 
-
 _BUILD_TIMEOUT_S = 1200
 _POM = """<project xmlns="http://maven.apache.org/POM/4.0.0">
   <modelVersion>4.0.0</modelVersion>

@@ -9,7 +9,6 @@ from .admin import NotYet, kafka_brokers
 from .binaries import Recipe
 from .driver import Driver, Leadership, Member, newest_leader
 
-
 _VERSION = "4.4.0"
 _CLUSTER_ID = "Y290ZXJpZS1sYWItMDAwMA"
 _LISTENERS = {"CLIENT": "client", "PEER": "peer", "CONTROLLER": "controller"}

@@ -7,7 +7,6 @@ from contextlib import contextmanager
 
 from coterie.testing.postgres.linux import call_libc
 
-
 _PR_SET_CHILD_SUBREAPER = 36
 
 

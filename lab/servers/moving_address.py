@@ -9,7 +9,6 @@ from typing import Self
 
 from .network import Address
 
-
 _SO_ATTACH_FILTER = 26
 _SO_DETACH_FILTER = 27
 _BPF_RETURN = 0x06

@@ -12,7 +12,6 @@ from collections.abc import Iterable, Sequence
 
 from . import linux
 
-
 _SUBNET = "10.83.0"
 _TIMEOUT_S = 10
 

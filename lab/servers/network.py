@@ -20,7 +20,6 @@ from typing import Literal, NamedTuple
 from .errors import LabError
 from .keeper_client import KeeperHandle
 
-
 NetworkKind = Literal["direct", "proxy", "namespaces"]
 
 CLIENT = "client"

@@ -14,7 +14,6 @@ from .network import CLIENT
 from .postgres import Postgres
 from .registry import find
 
-
 # Patroni detaches PostgreSQL from itself. A namespace for process ids makes them end together.
 _CONTAINER = ("unshare", "--map-current-user", "--pid", "--mount-proc", "--kill-child")
 

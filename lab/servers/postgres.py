@@ -17,7 +17,6 @@ from .binaries import Recipe
 from .driver import Driver, Member
 from .errors import LabError
 
-
 _DATABASE = "coterie"
 _QUERY_S = 3.0
 

@@ -20,7 +20,6 @@ from coterie._core.concurrency.background import cancel_and_wait
 from . import linux
 from .network import CLEAR, Conditions
 
-
 _RETRANSMISSION_S = 0.2
 _RETRIES = 20
 _RETRY_S = 0.05

@@ -11,7 +11,6 @@ from .binaries import Recipe
 from .driver import Driver, Member
 from .errors import LabError
 
-
 _PORT_MAPPER = """-module(erl_epmd).
 -compile(export_all).
 start_link() -> ignore.

@@ -16,7 +16,6 @@ from .redis import Redis, Valkey
 from .spanner import Spanner
 from .zookeeper import ZooKeeper
 
-
 DRIVERS: Mapping[str, type[Driver]] = {
     driver.name: driver
     for driver in (Etcd, Postgres, Redis, Valkey, Kafka, RabbitMQ, Cassandra, ZooKeeper, Consul, Spanner)

@@ -11,7 +11,6 @@ from .binaries import Recipe
 from .driver import Driver, Member, Site
 from .errors import LabError
 
-
 _DATABASE = "projects/lab/instances/lab/databases/coterie"
 
 

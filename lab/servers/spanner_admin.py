@@ -8,7 +8,6 @@ from google.cloud.spanner_admin_instance_v1.types import CreateInstanceRequest
 from .admin import NotYet
 from .network import Address
 
-
 _OPTIONS = [("grpc.enable_http_proxy", 0), ("grpc.use_local_subchannel_pool", 1)]
 
 

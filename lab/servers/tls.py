@@ -9,7 +9,6 @@ from urllib.parse import urlencode
 
 from .errors import LabError
 
-
 _DAYS = "7"
 
 

@@ -8,7 +8,6 @@ from .admin import NotYet, zookeeper_command
 from .binaries import Recipe
 from .driver import Driver, Leadership, Member, newest_leader
 
-
 _VERSION = "3.9.6"
 _STATE = re.compile(r"Zxid: (\w+)\s+Mode: (\w+)")
 

@@ -10,7 +10,6 @@ from .systems.lab_cluster import OnlyRows
 from .systems.system import System
 from .target import Target
 
-
 _OPEN_S = 10.0
 
 

@@ -7,7 +7,6 @@ from coterie._core.ports import Consistency, Durability, LogGuarantees, StoreGua
 
 from .workload import Promise
 
-
 _NEEDED_DURABILITY = {
     "kill": Durability.PROCESS_CRASH,
     "restart": Durability.PROCESS_CRASH,

@@ -9,7 +9,6 @@ from coterie.testing.history import History, Verdict, check
 from .guarantees import DeclaredGuarantees
 from .workload import Promise, Workload
 
-
 PROGRESS = "works again after the faults"
 
 

@@ -11,7 +11,6 @@ from coterie.errors import CoterieError, Outcome, Unavailable
 from .plan import Fault
 from .systems.system import System
 
-
 _HEAL_ATTEMPTS = 2
 
 

@@ -11,7 +11,6 @@ from coterie import App, Retry, Transaction
 from coterie.errors import CoterieError, Outcome, Unavailable
 from coterie.events import Topic
 
-
 WITH_IDS = "ids"
 """The key prefix of the events that are published with ids, and therefore through the outbox."""
 _MARK = "mark-"

@@ -7,7 +7,6 @@ import random
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
-
 CLASSES = {
     "kill": "SIGKILL of a member, which is started again on its data",
     "pause": "SIGSTOP of a member, and SIGCONT",

@@ -19,7 +19,6 @@ from .systems.system import System
 from .workload import Action, Client, Workload
 from .workloads import DEFAULT_WORKLOADS, WORKLOADS
 
-
 _FINISH_S = 15.0
 """How long a client may take to finish its last action when the time is over."""
 _ATTEMPTS = 20

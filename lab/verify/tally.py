@@ -7,7 +7,6 @@ from itertools import pairwise
 
 from coterie.testing.history import Interval
 
-
 _BUCKETS = 120
 _BARS = "▁▂▃▄▅▆▇█"
 

@@ -20,7 +20,6 @@ from coterie.replicated.large.on_rows import OnRows
 from .parcels import Parcels
 from .trips import Trips
 
-
 MicroOperation = tuple[str, str, Any]
 """A step of a transaction: ("append", key, element), or ("r", key, None), whose result replaces the None."""
 

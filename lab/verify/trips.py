@@ -9,7 +9,6 @@ from typing import Any
 from coterie import App, Transaction, deadline, sleep, step, step_key
 from coterie.errors import Cancelled, Parked
 
-
 BOOKINGS = ("flight", "hotel", "car")
 _RESPONSE_TIMEOUT_S = 15.0
 """How long a client waits for the end of a trip: longer than a takeover takes."""

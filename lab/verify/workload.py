@@ -11,7 +11,6 @@ from coterie.testing.history import Interval, Recorder
 
 from .target import Target
 
-
 _PER_CLIENT = 1_000_000
 
 

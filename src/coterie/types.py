@@ -5,8 +5,6 @@ type of `Handle.sync`, and so on. The `Blocking` names are placeholders at run t
 work with them. An extension has its own in `sync_types`, as in `coterie.testing.sync_types.BlockingCluster`.
 """
 
-from typing import TYPE_CHECKING
-
 from ._core.cluster.members import Member, MemberState
 from ._core.codec import Codec
 from ._core.concurrency.synchronous.sync_types import (
@@ -57,9 +55,7 @@ from ._core.tasks.updates import Request, Update
 from ._core.tasks.workflow import Starter
 from ._core.telemetry.metrics import Distribution, Family, Sample
 from ._core.telemetry.red import Reading, WorkKind
-
-if TYPE_CHECKING:
-    from ._ops.mount import MountedNode
+lazy from ._ops.mount import MountedNode
 
 __all__ = [
     "AsyncTables",
@@ -130,13 +126,3 @@ __all__ = [
     "Usage",
     "WorkKind",
 ]
-
-if not TYPE_CHECKING:
-
-    def __getattr__(name: str) -> type:
-        """Import `MountedNode` on first use, so that other annotations do not load the operator's tools."""
-        if name != "MountedNode":
-            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        from ._ops.mount import MountedNode
-
-        return MountedNode

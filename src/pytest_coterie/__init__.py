@@ -10,6 +10,8 @@ from functools import partial
 
 import pytest
 
+lazy from coterie.testing.races.plugin import RacesPlugin
+
 __all__ = ["pytest_addoption", "pytest_collection_finish", "pytest_sessionstart"]
 
 
@@ -49,7 +51,6 @@ def pytest_sessionstart(session: pytest.Session) -> None:
     config = session.config
     if not config.getoption("races") and not config.getoption("races_kill"):
         return
-    from coterie.testing.races.plugin import RacesPlugin
 
     config.pluginmanager.register(RacesPlugin(config))
 

@@ -114,7 +114,9 @@ def test_promises_name_tests_that_exist() -> None:
     assert not set(re.findall(r"\b(test_\w+)\b(?![*.]{2}|\*)", promises)) - known
 
 
-def test_the_nightly_workflow_covers_the_oldest_and_the_newest_python() -> None:
-    declared = re.findall(r"Python :: (3\.\d+)", (ROOT / "pyproject.toml").read_text())
-    tested = re.findall(r'python: "(3\.\d+)"', (ROOT / ".github/workflows/nightly.yml").read_text())
-    assert tested == [declared[0], declared[-1]]
+def test_all_files_name_the_same_python() -> None:
+    version = (ROOT / ".python-version").read_text().strip()
+    assert f'requires-python = ">={version}"' in (ROOT / "pyproject.toml").read_text()
+    files = [ROOT / "README.md", ROOT / "Makefile", *ROOT.glob("deploy/**/Containerfile")]
+    for file in files:
+        assert set(re.findall(r"[Pp]ython[ :]?(3\.\d+)", file.read_text())) == {version}, file

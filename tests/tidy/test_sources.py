@@ -48,25 +48,8 @@ NEED_A_PROJECT = {
 } | {"coterie.django.management.commands.migrate", "coterie.testing.races.runner"}
 NEEDS_SPARK = "coterie.integrations.spark"
 """Only `make test-all` installs that."""
-LATE_IMPORTS = {
-    "__main__.py": {"_ops"},
-    "_core/engines/__init__.py": {"importlib.metadata"},
-    "_core/node/app.py": {"coterie._ops.mount"},
-    "_core/node/blocks.py": {"sql.block", "worker.block"},
-    "_core/node/connection.py": {"opening"},
-    "_core/node/extensions.py": {"coterie._ops.doctor", "coterie._ops.http"},
-    "_core/node/node.py": {"coterie._ops.http", "coterie._ops.node", "opening"},
-    "_core/sql/declarations.py": {"tables"},
-    "types.py": {"_ops.mount"},
-    "celery/node_process.py": {"node"},
-    "testing/cluster.py": {"coterie.events"},
-    "testing/races/__init__.py": {"functions"},
-    "testing/races/functions.py": {"asgiref.sync"},
-    "django/apps.py": {"upgrading"},
-    "_ops/cli/migrate.py": {"migrations"},
-    "django/admin.py": {"admin_actions", "admin_pages"},
-}
-"""What each file imports late or only for types, because many processes never use it. See test_imports.py."""
+LATE_IMPORTS = {"__main__.py", "celery/node_process.py", "django/admin.py", "django/apps.py"}
+"""The files in which it matters when an import runs: after a signal handler is set, or Django is set up."""
 
 
 @functools.cache
@@ -82,7 +65,7 @@ def functions(tree: ast.AST) -> Iterator[ast.FunctionDef | ast.AsyncFunctionDef]
 
 def imports_of(text: str, *modules: str) -> list[str]:
     """Return the lines that import one of `modules`."""
-    return re.findall(rf"^\s*(?:import|from) (?:{'|'.join(modules)})\b.*", text, re.MULTILINE)
+    return re.findall(rf"^\s*(?:lazy )?(?:import|from) (?:{'|'.join(modules)})\b.*", text, re.MULTILINE)
 
 
 def tracked_files() -> list[Path]:
@@ -169,29 +152,22 @@ def test_time_and_chance_come_from_the_ports() -> None:
 
 @pytest.mark.ci
 def test_no_modules_import_each_other_in_a_circle() -> None:
-    """Imports inside functions count, and so do those that only a type checker sees."""
+    """Lazy imports count, and so do those inside functions."""
     graph = grimp.build_graph("coterie", cache_dir=None)
     imports = {module: graph.find_modules_directly_imported_by(module) for module in graph.modules}
     graphlib.TopologicalSorter(imports).prepare()  # raises CycleError, which names the circle
 
 
 @pytest.mark.ci
-def test_only_what_needs_an_extra_or_is_listed_is_imported_late() -> None:
-    needs_aiohttp = ["HttpConnection", "websocket import dial", "http import Gateways", "import HttpClient"]
-    may_be_missing = ["_typeshed", "aiomysql", "google.protobuf", "pamqp", "psycopg", "yarl"]
-    needs_an_extra = re.compile(
-        r"_ops\.cli\.|tls\.reloading|certificates|oidc|otel|prometheus|"
-        + "|".join(EXTRAS + needs_aiohttp + may_be_missing)
-    )
+def test_imports_stand_at_the_top() -> None:
+    """What many processes never use is a `lazy import`. One that may fail stands in a `try` or a `with`."""
     late = [
         f"{name}:{node.lineno}"
         for name, tree in trees().items()
-        for block in ast.walk(tree)
-        if isinstance(block, ast.FunctionDef | ast.AsyncFunctionDef)
-        or (isinstance(block, ast.If) and "TYPE_CHECKING" in ast.unparse(block.test))
-        for node in ast.walk(block)
-        if isinstance(node, ast.Import | ast.ImportFrom) and not needs_an_extra.search(ast.unparse(node))
-        if not (isinstance(node, ast.ImportFrom) and node.module in LATE_IMPORTS.get(name, ()))
+        if name not in LATE_IMPORTS
+        for function in functions(tree)
+        for node in function.body
+        if isinstance(node, ast.Import | ast.ImportFrom)
     ]
     assert not late
 

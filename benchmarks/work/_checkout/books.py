@@ -8,7 +8,6 @@ from sqlalchemy.orm import Session
 
 from . import Order
 
-
 _URL = make_url(os.environ["SHOP_DATABASE"]).set(drivername="postgresql+psycopg")
 engine = create_engine(_URL, pool_size=12)
 

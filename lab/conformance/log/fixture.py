@@ -6,7 +6,6 @@ from typing import Protocol
 from coterie._core.ports.guarantees import Durability, SharingScope
 from coterie._core.ports.log import Log, Record, Stored
 
-
 TOPIC = "topic"
 
 

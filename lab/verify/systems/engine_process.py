@@ -14,7 +14,6 @@ from typing import Any, cast
 from coterie._core.ports import Log, Store
 from coterie.errors import Outcome, Unavailable
 
-
 _RESPONSE_TIMEOUT_S = 8.0
 """The timeout of a call to the child. It exceeds the engine's own, so only a paused child reaches it."""
 _START_S = 20.0

@@ -11,7 +11,6 @@ from coterie._core.system import SystemClock, SystemEntropy
 from ... import servers as lab
 from .system import System
 
-
 _ALL = frozenset({"kill", "pause", "partition", "restart"})
 _LEADER_S = 3.0
 

@@ -12,7 +12,6 @@ from coterie.testing.postgres.linux import die_with_parent
 from ..parcels import Parcels
 from ..trips import Trips
 
-
 if "VERIFY_PARENT" in os.environ:  # Else it is only imported.
     die_with_parent(int(os.environ["VERIFY_PARENT"]))
 app: App = Trips(os.environ.get("VERIFY_APP", "trips"), Path(os.environ.get("VERIFY_BANK", "."))).app

@@ -21,7 +21,6 @@ from ..trips import Trips
 from .engine_process import Child
 from .system import System
 
-
 _NODES = 3
 _LEASE_S = 3.0
 """How long a dead node keeps its runs: short, so that takeovers are frequent."""

@@ -15,7 +15,6 @@ from coterie.errors import CoterieError, Unavailable
 from .engine_process import Process
 from .system import System
 
-
 _ROLE_S = 0.5
 
 

@@ -9,7 +9,6 @@ from coterie.testing.history import Interval
 from ..target import MicroOperation, Target
 from ..workload import Action, Client, Promise, Workload, distinct
 
-
 _LEVELS = ("strict serializable", "serializable", "snapshot isolation", "read committed")
 """The isolation levels, the strongest first."""
 _ACTIONS_PER_LIST = 25

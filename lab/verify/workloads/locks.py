@@ -7,7 +7,6 @@ from collections.abc import Iterator
 from ..target import Lock, Target
 from ..workload import Action, Client, Promise, Workload
 
-
 _TTL_S = 2.0
 """How long a lock lasts if its holder does not release it: the shortest lease that every engine grants."""
 _KEYS = ("x", "y")

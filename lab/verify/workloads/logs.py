@@ -7,7 +7,6 @@ from itertools import count
 from ..target import PARTITIONS, Target
 from ..workload import Action, Client, Promise, Workload, distinct
 
-
 _MARK_CLIENT = 999
 
 

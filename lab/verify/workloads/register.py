@@ -7,7 +7,6 @@ from itertools import count
 from ..target import Target
 from ..workload import Action, Client, Promise, Workload, distinct
 
-
 _KEYS = ("a", "b", "c")
 
 

@@ -12,7 +12,6 @@ from itertools import count
 from ..target import Target
 from ..workload import Action, Client, Promise, Workload, distinct
 
-
 _ACTIONS_PER_SET = 50
 """After this many actions a client goes on to the next set, since each read returns a whole one."""
 

@@ -10,7 +10,6 @@ from ..parcels import WITH_IDS
 from ..target import Target
 from ..workload import Action, Client, Promise, Workload, distinct
 
-
 _ACTIONS_PER_KEY = 200
 """After this many publishes a client moves on to new keys, so that each key's list of events stays short."""
 

@@ -1,35 +1,35 @@
-"""Reports an option that would have no effect where it is given, is deprecated, or has a former name.
+"""Refuses an option that would have no effect where it is given, or that no longer exists."""
 
-An option without effect is refused. If the previous release accepted it, it causes a warning for one
-release first.
-"""
-
-import functools
-import logging
+from collections.abc import Callable
+from functools import wraps
+from typing import NoReturn
 
 from .errors import InvalidConfiguration
 
-_log = logging.getLogger("coterie")
+REPLACED_SETTINGS = frozendict({"runs_s": "keep_runs_s", "workers": "processes"})
+"""The replacement of each removed setting of a node."""
 
 
-def refuse_option(option: str, where: str, *, hint: str) -> None:
+def refuse_option(option: str, where: str, *, hint: str) -> NoReturn:
     """Raise `InvalidConfiguration`. `where` follows "has no effect", as in `on the task send`."""
     raise InvalidConfiguration(f"{option} has no effect {where}", hint=hint)
 
 
-@functools.lru_cache(maxsize=1024)
-def warn_of_option(option: str, where: str, *, hint: str) -> None:
-    """Like `refuse_option`, but log a warning, once. In the next release, each caller will refuse."""
-    _log.warning("%s has no effect %s, and the next release will not accept it; %s", option, where, hint)
+def refuse_removed(removed: str, replacement: str) -> NoReturn:
+    """Raise `InvalidConfiguration`. Both names are spelled as the user writes them, such as `--workers`."""
+    raise InvalidConfiguration(f"{removed} has been removed", hint=f"use {replacement} instead")
 
 
-@functools.cache
-def warn_of_old_name(old: str, new: str, kind: str = "setting") -> None:
-    """Log once that a setting, or another `kind` of thing, has been given by its former name."""
-    _log.warning("the %s %s was renamed to %s, and the next release will not accept it", kind, old, new)
+def replaced_parameter[**P, R](removed: str, replacement: str) -> Callable[[Callable[P, R]], Callable[P, R]]:
+    """Return a decorator that refuses a removed keyword argument. Python would not name its replacement."""
 
+    def decorate(function: Callable[P, R]) -> Callable[P, R]:
+        @wraps(function)
+        def checked(*args: P.args, **kwargs: P.kwargs) -> R:
+            if removed in kwargs:
+                refuse_removed(f"{removed}= of {function.__name__}()", f"{replacement}=")
+            return function(*args, **kwargs)
 
-@functools.cache
-def warn_of_deprecated(option: str) -> None:
-    """Log once that an option has been given which still works, but only in this release."""
-    _log.warning("%s is deprecated, and the next release will not accept it", option)
+        return checked
+
+    return decorate

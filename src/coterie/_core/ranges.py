@@ -23,7 +23,7 @@ from dataclasses import KW_ONLY, dataclass
 from datetime import timedelta
 from functools import cache
 from types import NoneType, UnionType
-from typing import Annotated, Literal, Union, get_args, get_origin, get_type_hints
+from typing import Annotated, Literal, TypeAliasType, get_args, get_origin, get_type_hints
 
 import msgspec
 
@@ -57,7 +57,7 @@ class Range:
 
         `name` describes the value in the error message, for example `per_s of the queue 'mail'`.
         """
-        if isinstance(value, bool) or not isinstance(value, int | float):
+        if isinstance(value, bool) or not isinstance(value, (int, float)):
             raise self._wrong_kind("a number", name, value, owner)
         if isinstance(value, float) and not math.isfinite(value) and value != self.most:
             raise self._wrong_kind("a finite number", name, value, owner)
@@ -159,7 +159,7 @@ class Field:
     @classmethod
     def of(cls, annotation: object) -> Field:
         """Parse an annotation such as `Annotated[int, Range(1)] | None`."""
-        kinds = get_args(annotation) if get_origin(annotation) in {Union, UnionType} else (annotation,)
+        kinds = _members(annotation)
         kind, *others = (each for each in kinds if each is not NoneType)
         optional = NoneType in kinds
         if others:
@@ -208,6 +208,15 @@ class Field:
         if isinstance(self.rule, Range):
             return self.rule.describe(name)
         return self.rule.words if self.rule else ""
+
+
+def _members(annotation: object) -> list[object]:
+    """Return the members of a union, or else the type itself. A `type` statement must not hide a rule."""
+    if isinstance(annotation, TypeAliasType):
+        return _members(annotation.__value__)
+    if isinstance(annotation, UnionType):
+        return [member for each in get_args(annotation) for member in _members(each)]
+    return [annotation]
 
 
 @cache
@@ -277,6 +286,6 @@ def checked_delay(after_s: object) -> float:
 
     Raises `InvalidArgument` unless it is a finite number.
     """
-    if not isinstance(after_s, int | float) or not after_s < math.inf:
+    if not isinstance(after_s, (int, float)) or not after_s < math.inf:
         raise InvalidArgument(f"after_s must be a finite number of seconds, got {after_s!r}")
     return max(after_s, 0.0)

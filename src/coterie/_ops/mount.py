@@ -128,14 +128,11 @@ class MountedNode:
             if call is None or node is None:
                 await self._running_gateway()
                 call = self._call
-            token = CURRENT.set(msgspec.structs.replace(call, acted=False, changing=0))
-            try:
+            with CURRENT.set(msgspec.structs.replace(call, acted=False, changing=0)):
                 if node is None:
                     await run(scope, receive, send)
                 else:
                     await _relay(node, run, scope, receive, send)
-            finally:
-                CURRENT.reset(token)
 
         return bound
 

@@ -256,7 +256,7 @@ class Activation:
         except BaseException as error:
             self.passivate("failed")
             # A duplicate must not fail for good if the original has taken effect.
-            final = isinstance(error, Exception) and not isinstance(error, Interrupted | Moved)
+            final = isinstance(error, Exception) and not isinstance(error, (Interrupted, Moved))
             if final and not turn.is_first_attempt:
                 recorded = await self._recorded(turn)
                 if recorded is not None:

@@ -144,7 +144,7 @@ class ActorRemote(Remote):
         assert isinstance(call, _Delivery)  # noqa: S101 - see `send`
         call.unreachable = ""
         call.refusal = None
-        if not isinstance(error, CoterieError | Failure):
+        if not isinstance(error, (CoterieError, Failure)):
             raise error
         if error.outcome is Outcome.UNKNOWN:  # The message must end before this attempt's records expire.
             call.unknown = True

@@ -153,5 +153,7 @@ class Effects:
 
 
 def _check_period(every_s: object) -> None:
-    if every_s is not None and not (isinstance(every_s, int | float) and _MIN_PERIOD_S <= every_s < math.inf):
+    if every_s is not None and not (
+        isinstance(every_s, (int, float)) and _MIN_PERIOD_S <= every_s < math.inf
+    ):
         raise InvalidArgument(f"every_s must be at least {_MIN_PERIOD_S} seconds, got {every_s!r}")

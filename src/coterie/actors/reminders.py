@@ -181,7 +181,7 @@ class Reminders:
 
         def needs_new_activation(error: BaseException) -> bool:
             is_unfinished = turn.intent is not None and turn.intent.sent and not turn.intent.finished
-            return is_unfinished or isinstance(error, Interrupted | Moved)
+            return is_unfinished or isinstance(error, (Interrupted, Moved))
 
         turn.effects = Effects.of_reminder(actor, entry)
         verdict = await resources.runtime.supervisor.attempt(

@@ -224,4 +224,4 @@ def _is_final(error: Exception) -> bool:
         return not error.is_retryable
     if type(error).__name__ in _TRUNCATION_ERRORS:
         return True
-    return isinstance(error, StructuredOutputError | ValidationError | PydanticSerializationError)
+    return isinstance(error, (StructuredOutputError, ValidationError, PydanticSerializationError))

@@ -349,7 +349,7 @@ def _as_the_model_sees_it(result: object) -> object:
     """Return a tool's result as a JSON value. Any other object becomes its `str`, as the model sees it."""
     parts = result if isinstance(result, list) else [result]
     typed = [
-        each for each in parts if isinstance(each, ToolOutputText | ToolOutputImage | ToolOutputFileContent)
+        each for each in parts if isinstance(each, (ToolOutputText, ToolOutputImage, ToolOutputFileContent))
     ]
     if typed and len(typed) == len(parts):
         return [each.model_dump(exclude_none=True) for each in typed]

@@ -155,7 +155,7 @@ class _Step[Params, Wire, Result]:
         if isinstance(params, ModelRequestParams):
             key = params.run_context.run_step
             warn_of_unknown_tools(backend.tools, params.model_request_parameters.tool_defs)
-        elif isinstance(params, ToolsetCallToolParams | DynamicToolsetCallToolParams):
+        elif isinstance(params, (ToolsetCallToolParams, DynamicToolsetCallToolParams)):
             key = params.ctx.tool_call_id or name
             options = ToolOptions()
             deps = params.ctx.deps

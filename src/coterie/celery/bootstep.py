@@ -145,7 +145,7 @@ class CoterieNode(bootsteps.StartStopStep):  # type: ignore[misc]
         if worker.autoscale:
             return int(getattr(worker, "autoscaler", worker).max_concurrency)
         pool = self._consumer.pool
-        if pool.is_green or not pool.active:  # Before Celery 5.7, gevent counts only the busy slots.
+        if not pool.active:
             return int(pool.limit)
         return int(pool.num_processes)
 

@@ -27,7 +27,7 @@ def check_worker(worker: Any) -> None:
     refused = []
     if "eventlet" in worker.pool_cls.__module__:
         refused.append("the eventlet pool: use gevent or threads")
-    if getattr(worker, "pool_start_method", "fork") != "fork":
+    if worker.pool_start_method != "fork":
         refused.append('worker_pool_start_method, which has to be "fork"')
     elif worker.pool_cls.__module__.endswith(".prefork") and billiard.get_start_method() != "fork":
         refused.append("the default pool, prefork, which cannot fork on macOS: pass --pool threads")

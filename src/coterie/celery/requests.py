@@ -57,7 +57,7 @@ class _OpenRequest:
         if isinstance(error, ExceptionWithTraceback):
             error = error.exc
         outcome = outcome_of(error, info.traceback)
-        was_killed = isinstance(error, WorkerLostError | Terminated | SystemExit)
+        was_killed = isinstance(error, (WorkerLostError, Terminated, SystemExit))
         if was_killed and transaction_of(self.request.task) is not None:
             state.task_ready(self.request)  # Celery must not store a failure, because the task runs again.
             self._finish(self.ticket, replace(outcome, requeue=True))

@@ -61,8 +61,8 @@ class CoterieConfig(AppConfig):
         # Register the transport anyway. If Celery does use coterie://, the transport reports what is missing.
         if "celery" in sys.modules:
             import_module("coterie.celery")
-        backend = f"{self.name}.backend"  # Import it only if used, since it needs Django 6.
-        if any(each["BACKEND"].startswith(backend) for each in getattr(settings, "TASKS", {}).values()):
+        backend = f"{self.name}.backend"
+        if any(each["BACKEND"].startswith(backend) for each in settings.TASKS.values()):
             autodiscover_modules("tasks")  # They may declare the backend's queues, with limits.
             import_module(backend).declare_queues()
 

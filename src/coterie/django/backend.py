@@ -1,4 +1,4 @@
-"""A backend for `django.tasks`, which needs Django 6.
+"""A backend for `django.tasks`.
 
     TASKS = {"default": {"BACKEND": "coterie.django.backend.Backend"}}
 

@@ -6,7 +6,6 @@ from dataclasses import dataclass, field
 from typing import Annotated, Any
 from urllib.parse import SplitResult, unquote
 
-from coterie._core.ports.tls import strict_tls
 from coterie._core.ranges import StringPattern, check_fields
 from coterie.errors import InvalidConfiguration
 
@@ -49,7 +48,7 @@ class ClientConfig:
         if not self.tls:
             return None
         try:
-            context = strict_tls(ssl.create_default_context(cafile=self.ca_file or None))
+            context = ssl.create_default_context(cafile=self.ca_file or None)
             if self.cert_file:
                 context.load_cert_chain(self.cert_file, self.key_file)
         except (OSError, ssl.SSLError) as error:

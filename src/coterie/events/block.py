@@ -266,7 +266,7 @@ class TopicBlock(Extension):
         if self._groups is None:
             return
         for owner in self._groups.owned.values():
-            if isinstance(owner.worker, Consumer | ViewCoordinator):
+            if isinstance(owner.worker, (Consumer, ViewCoordinator)):
                 yield from owner.worker.stalled()
         yield from self._groups.stalled()
         yield from self._brokers.stalled()

@@ -3,8 +3,7 @@
 from collections.abc import Awaitable, Callable, Mapping
 from datetime import datetime, timedelta
 from functools import partial
-from types import UnionType
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any, TypeForm, cast
 
 from coterie import App, StrongMap, Transaction
 from coterie._core.concurrency.synchronous.blocking import Synchronous
@@ -58,7 +57,7 @@ class Topic[E](BaseTopic[E], Synchronous):
         self,
         app: App,
         name: str,
-        tp: type[E] | UnionType,
+        tp: TypeForm[E],
         *,
         key: Callable[[E], str] | None = None,
         partitions: int = 0,

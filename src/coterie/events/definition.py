@@ -2,7 +2,7 @@
 
 import inspect
 from collections.abc import Callable, Mapping
-from typing import cast
+from typing import TypeForm, cast
 from urllib.parse import urlsplit
 
 from coterie._core.codec.payloads import PLAIN_PAYLOADS, PayloadHook, UndecodablePayload
@@ -29,7 +29,7 @@ class TopicDefinition[E]:
     def __init__(
         self,
         name: str,
-        tp: type[E],
+        tp: TypeForm[E],
         *,
         key: Callable[[E], str] | None,
         partitions: int,
@@ -55,7 +55,7 @@ class TopicDefinition[E]:
         self._payload_hook: PayloadHook = PLAIN_PAYLOADS if at else payload_hook
         self._holds_foreign_events: bool = bool(at)
         """Whether this is an external topic or its dead-letter topic. Both bypass the payload codec."""
-        self.type: type[E] = tp
+        self.type: TypeForm[E] = tp
         """The type of the events."""
         self._codec: Codec[E] = codec_for(tp)
         self._declared_partitions: int = partitions

@@ -39,7 +39,7 @@ from coterie._core.kernel.declarations import checked_function, checked_name
 from coterie._core.maps.draft import Draft
 from coterie._core.maps.staged import Destination, Serialized, Staged
 from coterie._core.maps.transactions import Transactional
-from coterie._core.no_effect import warn_of_option
+from coterie._core.no_effect import refuse_option
 from coterie._core.ports.context import CURRENT, bound
 from coterie._core.ports.log import Record
 from coterie._core.ports.store import Put, validate_key
@@ -369,7 +369,7 @@ class BaseTopic[E](TopicDefinition[E]):
                 hint="remove it: every subscription to a Kafka topic is now Kafka's own consumer group",
             )
 
-        _warn_of_other_variant(gives, options["group"], options)
+        _refuse_other_variant(gives, options["group"], options)
 
         def subscribe(handler: Callable[..., Awaitable[None]]) -> Subscription[E]:
             subscription: Subscription[E] = Subscription(self, handler=handler, gives=gives, **options)
@@ -459,7 +459,7 @@ def _header_strings(given: GivenHeaders) -> list[tuple[str, str]]:
     pairs = []
     items = given.items() if isinstance(given, Mapping) else given
     for name, value in items:
-        if type(name) is not str or not isinstance(value, str | bytes):
+        if type(name) is not str or not isinstance(value, (str, bytes)):
             raise InvalidArgument(
                 f"a header must have a str name and a str or bytes value, got {(name, value)!r:.80}"
             )
@@ -640,11 +640,11 @@ def _check_retry(retry: Retry, subscription: str, *, gives_up: bool) -> None:
     hint = "remove it, or give the subscription a dead_letter topic"
     retry._refuse_selection(where, hint=hint)
     if retry.attempts is not None:
-        warn_of_option("attempts= of Retry", where, hint=hint)
+        refuse_option("attempts= of Retry", where, hint=hint)
 
 
-def _warn_of_other_variant(gives: HandlerArgument, group: str, options: Mapping[str, object]) -> None:
-    """Warn of the options of `subscribe` in `subscribe_many`, and the reverse."""
+def _refuse_other_variant(gives: HandlerArgument, group: str, options: Mapping[str, object]) -> None:
+    """Refuse the options of `subscribe` in `subscribe_many`, and the reverse."""
     if gives in {"batch", "event batch"}:
         ignored = {"concurrency"}
         hint = "each partition handles one batch at a time"
@@ -652,7 +652,7 @@ def _warn_of_other_variant(gives: HandlerArgument, group: str, options: Mapping[
         ignored = {"most", "within_s"}
         hint = "for batches, use subscribe_many"
     for option in sorted(ignored & options.keys()):
-        warn_of_option(f"{option}=", f"on the subscription of the group {group}", hint=hint)
+        refuse_option(f"{option}=", f"on the subscription of the group {group}", hint=hint)
 
 
 def _takes_transaction(handler: Callable[..., object]) -> bool:

@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 from msgspec import UNSET, inspect, to_builtins
 
 from coterie import StrongMap
-from coterie._core.codec.descriptions import LISTS, fields_of, is_model
+from coterie._core.codec.descriptions import DICTS, LISTS, fields_of, is_model
 from coterie._core.codec.values import encode_hook
 from coterie._core.concurrency.synchronous.blocking import blocking
 from coterie._core.maps.binding import binding_of
@@ -268,7 +268,7 @@ def _column_without_none(info: Any, within: tuple[type, ...]) -> _Column:
     if isinstance(info, LISTS):
         item = _column(info.item_type, within)
         return _Column(types.ArrayType(item.type), lambda value: [*map(item.convert, value)])
-    if isinstance(info, inspect.DictType) and type(info.key_type) in _SCALARS:
+    if isinstance(info, DICTS) and type(info.key_type) in _SCALARS:
         item = _column(info.value_type, within)
         mapping = types.MapType(_SCALARS[type(info.key_type)], item.type)
         return _Column(

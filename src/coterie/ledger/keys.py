@@ -17,7 +17,9 @@ _PRIVATE_KEY = re.compile(r"PRIVATE\+KEY\+|(0x)?[0-9a-fA-F]{64}\b")
 
 def key_reader(owner: str, key_file: object, key_env: object) -> KeyReader:
     """Check the arguments `key_file` and `key_env` of `owner`, and return a function that reads the key."""
-    if not (isinstance(key_file, str | Path) and isinstance(key_env, str)) or bool(key_file) == bool(key_env):
+    if not (isinstance(key_file, (str, Path)) and isinstance(key_env, str)) or bool(key_file) == bool(
+        key_env
+    ):
         raise InvalidConfiguration(
             f"{owner} needs exactly one of key_file and key_env",
             hint="give the path of a file, or the name of an environment variable",

@@ -12,6 +12,8 @@ from importlib.util import find_spec
 from typing import NamedTuple
 
 import msgspec
+lazy from cryptography.exceptions import InvalidSignature
+lazy from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 
 from coterie.errors import CorruptData, InvalidConfiguration
 
@@ -119,8 +121,6 @@ class Verifier(NamedTuple):
 
     def accepts(self, body: str, signature: bytes) -> bool:
         _require_cryptography()
-        from cryptography.exceptions import InvalidSignature
-        from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
         if self.kind == COSIGNATURE:
             time = int.from_bytes(signature[:_TIME_BYTES])
@@ -140,7 +140,6 @@ class Signer:
 
     def __init__(self, origin: str, seed: bytes) -> None:
         _require_cryptography()
-        from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
         self._key = Ed25519PrivateKey.from_private_bytes(seed)
         self.verifier: Verifier = Verifier(origin, SIGNATURE, self._key.public_key().public_bytes_raw())

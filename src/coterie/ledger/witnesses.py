@@ -3,6 +3,8 @@
 import re
 from http import HTTPStatus
 
+lazy import aiohttp
+
 from coterie.errors import Conflict, CorruptData, Outcome, Unavailable
 
 from .merkle import consistency
@@ -18,8 +20,6 @@ class WitnessClient:
     """The HTTP client for one witness, which cosigns a checkpoint only if it extends the previous one."""
 
     def __init__(self, witness: Witness, tree: Tree) -> None:
-        import aiohttp
-
         self.witness: Witness = witness
         self._tree = tree
         self._http = aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=_TIMEOUT_S))
@@ -60,8 +60,6 @@ class WitnessClient:
         await self._http.close()
 
     async def _post(self, checkpoint: Checkpoint) -> tuple[int, str]:
-        import aiohttp
-
         proof = await self._tree.hashes(consistency(self._known_size, checkpoint.size))
         request = "\n".join([f"old {self._known_size}", *map(as_base64, proof), "", checkpoint.text]).encode()
         url = f"{self.witness.url.rstrip('/')}/add-checkpoint"

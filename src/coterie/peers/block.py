@@ -23,6 +23,7 @@ from .detection.block import DetectionBlock
 from .network import open_credentials, open_wire
 from .reachability import Reachability
 from .tls.block import TlsBlock
+lazy from .tls.reloading import CertificateBlock
 
 _log = logging.getLogger("coterie.node")
 
@@ -54,7 +55,6 @@ class PeersBlock(Extension):
             return blocks
         if ports.credentials.from_key:
             return [TlsBlock, *blocks]
-        from .tls.reloading import CertificateBlock  # Imported late because it needs the extra `security`.
 
         return [CertificateBlock, *blocks]
 
@@ -89,7 +89,7 @@ class PeersBlock(Extension):
         raise Failure(NotFound.code, message, outcome=Outcome.NOT_APPLIED, refused=True)
 
     def _failure(self, error: BaseException) -> Failure:
-        if not isinstance(error, CoterieError | Failure):
+        if not isinstance(error, (CoterieError, Failure)):
             _log.error("a request from another node failed: %r", error, exc_info=error)
         return self.runtime.app._errors.to_failure(error)
 

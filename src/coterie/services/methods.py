@@ -1,6 +1,7 @@
 """Inspects a service's class: unwraps decorated methods, and resolves type variables of generic bases."""
 
 import inspect
+from functools import partialmethod
 from typing import Any, TypeVar, get_args, get_origin
 
 from coterie._core.codec.annotations import with_types
@@ -15,7 +16,7 @@ def method_of(cls: type[object], name: str) -> Any:
     `__wrapped__`, as `functools.wraps` does. Otherwise this raises `InvalidConfiguration`.
     """
     value = inspect.getattr_static(cls, name)
-    if isinstance(value, staticmethod | classmethod | property | type):
+    if isinstance(value, (staticmethod, classmethod, property, type)):
         return None
     if isinstance(value, FunctionWrapper):
         raise InvalidConfiguration(
@@ -25,7 +26,7 @@ def method_of(cls: type[object], name: str) -> Any:
     if inspect.isfunction(value) and not hasattr(value, "__wrapped__"):
         return value
     function = inspect.unwrap(value)
-    if _is_async(function):
+    if _is_async(function) and not isinstance(function, partialmethod):
         return function
     if inspect.isfunction(value):
         return value

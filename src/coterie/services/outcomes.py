@@ -76,7 +76,7 @@ def unreachable(name: str, error: BaseException) -> CoterieError:
 
 def log_undeclared(error: BaseException, errors: ErrorRegistry, target: str, call: Call) -> None:
     """Log an exception of the method `target` in the context of its `call`, unless the app declares it."""
-    if isinstance(error, CoterieError | Failure) or errors.find(error) is not None:
+    if isinstance(error, (CoterieError, Failure)) or errors.find(error) is not None:
         return
     token = CURRENT.set(call)  # A stream fails in the context of its reader.
     try:

@@ -4,7 +4,7 @@ from collections.abc import Callable
 from datetime import timedelta
 from typing import Any, overload
 
-from coterie._core.no_effect import warn_of_option
+from coterie._core.no_effect import refuse_option
 from coterie._core.ranges import DAY_S, Range, check_choice, in_seconds
 from coterie.errors import InvalidConfiguration
 
@@ -37,7 +37,7 @@ def idempotent(function: Any = None, *, by_nature: bool = False, repeatable: boo
     def mark[F: Callable[..., object]](function: F) -> F:
         if by_nature and repeatable:
             where = f"on {function.__qualname__}, which is idempotent by nature"
-            warn_of_option("repeatable=", where, hint="remove it")
+            refuse_option("repeatable=", where, hint="remove it")
         if by_nature:
             kind = "by nature"
         elif repeatable:

@@ -12,13 +12,13 @@ Applications import this package in production in order to declare a `Simulation
 load the simulator or pytest. See docs/decisions 0063 to 0068 (simulation), 0075 (review) and 0100 (races).
 """
 
-from .cluster import Cluster
-from .declarations import Simulation
-from .fixtures import cluster_fixture
-from .memory.network import MemoryNetwork
-from .races import race
-from .replays import replay_workflows
-from .workflows import run_workflow
+lazy from .cluster import Cluster
+lazy from .declarations import Simulation
+lazy from .fixtures import cluster_fixture
+lazy from .memory.network import MemoryNetwork
+lazy from .races import race
+lazy from .replays import replay_workflows
+lazy from .workflows import run_workflow
 
 __all__ = [
     "Cluster",

@@ -10,7 +10,7 @@ from importlib import import_module
 from operator import attrgetter
 from tempfile import TemporaryDirectory
 from types import ModuleType, TracebackType
-from typing import TYPE_CHECKING, Any, Self, cast
+from typing import Any, Self, cast
 
 from msgspec.structs import asdict
 
@@ -34,15 +34,12 @@ from coterie._core.storage.reading import read_all
 from coterie._core.system import SystemClock, SystemEntropy
 from coterie._core.tasks.workflow import Workflow
 from coterie.errors import DeadlineExceeded, InvalidConfiguration, NotRunning, Outcome, Unavailable
+lazy from coterie.events import Topic
 
 from . import sync_types
 from .extensions import check_distinct, gateways_for, settings_for
 from .memory.network import MemoryNetwork
 from .open_runs import describe_open_runs, skip_backoffs
-
-if TYPE_CHECKING:
-    from coterie.events import Topic
-
 
 _POLL_S = 0.005
 _GRACE_S = 30.0
@@ -390,11 +387,8 @@ class Cluster:
             call = node._presence.tested[-1]
         else:
             raise NotRunning(f"no cluster runs the app {node.name!r}", hint="pass it to Cluster")
-        token = CURRENT.set(call)
-        try:
+        with CURRENT.set(call):
             yield
-        finally:
-            CURRENT.reset(token)
 
     async def stop(self, index: int) -> Node:
         """Stop a node as SIGTERM would: it drains and leaves the cluster.

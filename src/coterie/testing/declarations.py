@@ -108,11 +108,8 @@ class Simulation:
                 f"only a promise can use the handles of the app {app.name!r}, and only if it is simulated",
                 hint="pass it to Simulation(app, ...); a workload reaches it through a client",
             )
-        token = CURRENT.set(call)
-        try:
+        with CURRENT.set(call):
             yield
-        finally:
-            CURRENT.reset(token)
 
     def simulated_database[S: Callable[[str], object]](self, function: S) -> S:
         """Declare the function that creates the application's tables and initial rows for `coterie sim`.

@@ -35,9 +35,9 @@ def test_any_bytes_decode_to_a_value_or_raise_invalid_argument(tp: Any, data: by
 def test_too_deep_a_value_is_an_invalid_argument(tp: Any) -> None:
     codec = codec_for(tp)
     data = b"\x81\xa1a" * 50_000 if tp == dict[str, Any] else b"\x91" * 50_000
-    with pytest.raises(InvalidArgument, match="recursion depth"):
+    with pytest.raises(InvalidArgument, match="Stack overflow"):
         codec.decode(data)
-    with pytest.raises(InvalidArgument, match="recursion depth"):
+    with pytest.raises(InvalidArgument, match="Stack overflow"):
         codec.decode_json(b'{"a":' * 50_000 if tp == dict[str, Any] else b"[" * 50_000)
 
 

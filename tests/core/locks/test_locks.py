@@ -10,7 +10,6 @@ from coordination_place import LEASE_S, Place, app, in_memory, numbers, on, star
 from virtual import virtual
 
 from coterie import CoterieError, Lease, deadline
-from coterie._core.no_effect import warn_of_old_name
 from coterie._core.ports.guarantees import Consistency
 from coterie._core.ports.store import Commit, Fence
 from coterie._ops.admin.locks import release_lock
@@ -18,6 +17,7 @@ from coterie.errors import (
     DeadlineExceeded,
     Fenced,
     InvalidArgument,
+    InvalidConfiguration,
     LeaseLost,
     NotRunning,
     Outcome,
@@ -572,15 +572,9 @@ def test_lock_names_that_cannot_be_keys_are_refused(name: Any) -> None:
         app.lock(name)
 
 
-def test_the_former_name_of_permits_still_works_with_a_warning(caplog: pytest.LogCaptureFixture) -> None:
-    warn_of_old_name.cache_clear()
-    gate = app.semaphore("former", places=3)
-    assert (gate.permits, gate.places) == (3, 3)
-    assert [" was renamed to permits" in each for each in caplog.messages] == [True, True]
-    with pytest.raises(InvalidArgument, match="exactly one"):
-        app.semaphore("both", 5, places=3)
-    with pytest.raises(InvalidArgument, match="exactly one"):
-        app.semaphore("neither")
+def test_the_former_name_of_permits_is_refused_with_its_replacement() -> None:
+    with pytest.raises(InvalidConfiguration, match=r"(?s)places= .* removed.*use permits="):
+        app.semaphore("former", places=3)
 
 
 def test_invalid_semaphore_sizes_are_refused() -> None:

@@ -7,7 +7,6 @@ import msgspec
 import pytest
 
 from coterie import App
-from coterie._core.no_effect import warn_of_old_name
 from coterie._core.node import Node, NodeConfig
 from coterie._core.node.settings import resolve
 from coterie._ops.cli.up import node_config
@@ -136,15 +135,12 @@ def test_a_name_cannot_control_a_terminal() -> None:
         NodeConfig(name="a\x1b[2J")
 
 
-def test_a_renamed_setting_keeps_working_with_a_warning(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    warn_of_old_name.cache_clear()
+def test_a_removed_setting_is_refused_with_its_replacement(tmp_path: Path) -> None:
     environment = {"COTERIE_RUNS_S": "7200"}
-    (tmp_path / "coterie.toml").write_text("work.workers = 3")
-    config, _ = resolve({}, environment, tmp_path)
-    assert (config.keep_runs_s, config.processes) == (7200, 3)
-    assert "COTERIE_RUNS_S was renamed to COTERIE_KEEP_RUNS_S" in caplog.text
-    assert "coterie.toml was renamed to processes" in caplog.text
+    with pytest.raises(InvalidConfiguration, match="use COTERIE_KEEP_RUNS_S instead"):
+        resolve({}, environment, tmp_path)
     config, _ = resolve({}, environment | {"COTERIE_KEEP_RUNS_S": "9000"}, tmp_path)
     assert config.keep_runs_s == 9000
+    (tmp_path / "coterie.toml").write_text("work.workers = 3")
+    with pytest.raises(InvalidConfiguration, match="use processes instead"):
+        resolve({}, {}, tmp_path)

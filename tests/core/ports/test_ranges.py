@@ -59,3 +59,17 @@ def test_a_string_is_parsed_into_the_type_of_its_field() -> None:
     given = {"last_s": "1.5", "tries": "3", "sync": "off", "prefix": "12", "share": "half"}
     parsed = [field_rules(Sample)[name].parse(name, text) for name, text in given.items()]
     assert parsed == [1.5, 3, False, "12", "half"]
+
+
+def test_an_alias_does_not_hide_a_rule() -> None:
+    type Percent = Annotated[int, Range(0, 100)]
+    type Mode = Literal["fast", "safe"] | None
+
+    class Options(msgspec.Struct):
+        share: Percent | None = None
+        mode: Mode = None
+
+    check_fields(Options(100, "safe"))
+    for wrong in (Options(share=101), Options(mode="slow")):
+        with pytest.raises(InvalidConfiguration, match="must be"):
+            check_fields(wrong)

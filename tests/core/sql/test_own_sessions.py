@@ -581,9 +581,9 @@ def test_a_test_that_rolls_back_leaves_nothing(urls: Urls) -> None:
 def test_a_version_of_sqlalchemy_that_shares_options_between_connections_is_refused() -> None:
     program = (
         "import coterie, sqlalchemy\n"
-        "sqlalchemy.__version__ = '2.0.47'\n"
+        "sqlalchemy.__version__ = '2.0.48'\n"
         "coterie.App('shop').sqlalchemy(sqlalchemy.create_engine('sqlite:///shop.db'))"
     )
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
     assert "InvalidConfiguration" in done.stderr
-    assert "needs SQLAlchemy 2.0.48 or later, got 2.0.47" in done.stderr
+    assert "needs SQLAlchemy 2.1 or later, got 2.0.48" in done.stderr

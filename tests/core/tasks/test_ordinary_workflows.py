@@ -69,13 +69,19 @@ class Invalid(Exception):
         return str(self.error_list[0].what)
 
 
+def closed_http_error() -> HTTPError:
+    error = HTTPError("http://bank", 402, "no funds", Message(), None)
+    error.close()
+    return error
+
+
 ERRORS: dict[str, Callable[[], Exception]] = {
     "os": lambda: FileNotFoundError(2, "not found", "a.txt"),
     "json": lambda: json.JSONDecodeError("bad", "{", 1),
     "unicode": lambda: UnicodeDecodeError("utf-8", b"\xff", 0, 1, "bad"),
     "key": lambda: KeyError(("a", 1)),
     "dataclass": lambda: Shortfall(Decimal("1.50")),
-    "http": lambda: HTTPError("http://bank", 402, "no funds", Message(), None),
+    "http": closed_http_error,
     "nested": lambda: Invalid({"name": [Invalid("too long")]}),
     "generated": type("NoSuchKey", (LookupError,), {}),
     "peculiar": lambda: Peculiar(code=1),

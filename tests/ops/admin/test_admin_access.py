@@ -24,7 +24,6 @@ async def sign_in(node: Node, api: Api, role: str) -> None:
 
 async def test_without_a_login_only_a_local_browser_gets_in() -> None:
     lax = {
-        "allow_cross_site": True,
         "origins": ["https://shop.example"],
         "trusted_hosts": ["127.0.0.1", "shop.example"],
     }

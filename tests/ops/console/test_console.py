@@ -87,7 +87,7 @@ def test_a_run_is_cancelled_forked_and_signalled(page: Page, shop: Shop) -> None
         return json.loads(shop.shell("coterie runs show shop.py checkout/costly --json"))["status"]
 
     shop.buy("costly", sku="samovar")
-    page.goto("#workflows?run=checkout/costly")  # As alerts have it since release 0.4.
+    page.goto("#runs?run=checkout/costly")
     expect(button(page, "Send signal")).to_be_visible()
     act(page, "Cancel run")
     expect(status(page)).to_have_text("Cancelled")

@@ -309,7 +309,7 @@ def test_a_run_says_which_app_it_waits_for_and_links_to_its_run_there(
     with running_shop(tmp_path, 1, app="caller") as caller, strict_page(browser, caller.url()) as page:
         page.goto(f"#runs?run={caller.ask('start_run', name='file_away')['result']['run']}")
         expect(fact(page, "Waits for")).to_contain_text("archive")
-        there = re.compile(r"^http://127.0.0.1:9/archive/console/#workflows\?run=keep%2F\w+$")
+        there = re.compile(r"^http://127.0.0.1:9/archive/console/#runs\?run=keep%2F\w+$")
         expect(fact(page, "Remote run").get_by_role("link")).to_have_attribute("href", there)
 
 

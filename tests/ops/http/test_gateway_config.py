@@ -2,7 +2,6 @@ from typing import Any
 
 import pytest
 
-from coterie._core.no_effect import warn_of_deprecated
 from coterie._ops.http import GatewayConfig
 from coterie.errors import InvalidConfiguration
 
@@ -45,31 +44,24 @@ def test_the_table_of_the_file_sets_all_but_address_and_token() -> None:
 
 
 @pytest.mark.parametrize(
-    ("name", "value"),
+    ("name", "advice"),
     [
-        ("allow_cross_site", True),
-        ("body_timeout_s", 7),
-        ("head_timeout_s", 7),
-        ("heartbeat_s", 7),
-        ("linger_s", 7),
-        ("max_head_bytes", 7000),
-        ("stall_timeout_s", 7),
+        ("allow_cross_site", "origins"),
+        ("body_timeout_s", "remove it"),
+        ("head_timeout_s", "remove it"),
+        ("heartbeat_s", "remove it"),
+        ("linger_s", "remove it"),
+        ("max_head_bytes", "remove it"),
+        ("stall_timeout_s", "remove it"),
     ],
 )
-def test_a_deprecated_setting_keeps_working_with_one_warning(
-    name: str, value: object, caplog: pytest.LogCaptureFixture
-) -> None:
-    warn_of_deprecated.cache_clear()
-    for _ in range(2):
-        config = GatewayConfig.from_table({name: value, "session_s": 60}, token="")
-        assert getattr(config, name) == value
-    assert caplog.messages == [
-        f"the setting {name} in [gateway] is deprecated, and the next release will not accept it"
-    ]
+def test_a_removed_setting_is_refused_with_advice(name: str, advice: str) -> None:
+    with pytest.raises(InvalidConfiguration, match=f"(?s){name}.*{advice}"):
+        GatewayConfig.from_table({name: 7}, token="")
 
 
 @pytest.mark.parametrize("unknown", ["lingers_s", "xyz"])
-def test_no_hint_suggests_a_deprecated_setting(unknown: str) -> None:
+def test_no_hint_suggests_a_removed_setting(unknown: str) -> None:
     with pytest.raises(InvalidConfiguration, match=unknown) as raised:
         GatewayConfig.from_table({unknown: 1}, token="")
     assert "linger_s" not in str(raised.value)

@@ -12,10 +12,10 @@ import pytest
 from virtual import deploy, simulate, until, virtual
 
 from coterie import App, Retry, SchedulePolicy, step
-from coterie._core.no_effect import warn_of_option
 from coterie.errors import (
     CoterieError,
     FinalError,
+    InvalidArgument,
     InvalidConfiguration,
     Overloaded,
     RemoteError,
@@ -236,12 +236,6 @@ async def no_arguments() -> None:
     pass
 
 
-@pytest.fixture(autouse=True)
-def forget_warnings() -> None:
-    """A process warns of each option once, and other tests may have used it."""
-    warn_of_option.cache_clear()
-
-
 @pytest.mark.parametrize(
     ("declare", "option"),
     [
@@ -260,19 +254,14 @@ def forget_warnings() -> None:
         (lambda: schedule_a_task(crashed="leave"), "crashed= of SchedulePolicy"),
     ],
 )
-def test_an_option_without_effect_that_the_previous_release_accepted_warns_once(
-    declare: Callable[[], object], option: str, caplog: pytest.LogCaptureFixture
-) -> None:
-    declare()
-    declare()
-    (warning,) = caplog.messages
-    assert warning.startswith(f"{option} has no effect")
-    assert "the next release will not accept it" in warning
+def test_an_option_without_effect_is_refused(declare: Callable[[], object], option: str) -> None:
+    with pytest.raises(InvalidConfiguration, match=f"{option} has no effect"):
+        declare()
 
 
 @virtual
-async def test_a_step_and_a_stored_schedule_warn_too(caplog: pytest.LogCaptureFixture) -> None:
-    app = App("warned")
+async def test_a_step_and_a_stored_schedule_refuse_such_options_too() -> None:
+    app = App("refusing")
 
     @app.workflow
     async def flow() -> None:
@@ -280,7 +269,9 @@ async def test_a_step_and_a_stored_schedule_warn_too(caplog: pytest.LogCaptureFi
 
     schedules = app.schedules(flow)
     async with Cluster(app, nodes=1):
-        await flow()
-        await schedules.add("a", every_s=3600, tz="Europe/Berlin", policy=SchedulePolicy(tries=2))
-    options = [each.partition(" has no effect")[0] for each in caplog.messages if "has no effect" in each]
-    assert options == ["also= of Retry", "tz=", "tries= of SchedulePolicy"]
+        with pytest.raises(CoterieError, match="also= of Retry has no effect"):
+            await flow()
+        with pytest.raises(InvalidArgument, match="tz= has no effect"):
+            await schedules.add("a", every_s=3600, tz="Europe/Berlin")
+        with pytest.raises(InvalidConfiguration, match="tries= of SchedulePolicy has no effect"):
+            await schedules.add("a", every_s=3600, policy=SchedulePolicy(tries=2))

@@ -6,7 +6,6 @@ import errno
 import gc
 import socket
 import ssl
-import sys
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
@@ -343,7 +342,7 @@ def test_deferred_serving_and_wait_closed_behave_as_on_a_real_loop(run: Run) -> 
     run(body)
 
 
-def test_waiting_for_a_closed_server_waits_for_its_connections_from_3_12_on(run: Run) -> None:
+def test_waiting_for_a_closed_server_waits_for_its_connections(run: Run) -> None:
     async def body() -> None:
         server = await asyncio.start_server(echo, "127.0.0.1", 0)
         _, writer = await asyncio.open_connection(*server.sockets[0].getsockname())
@@ -351,7 +350,7 @@ def test_waiting_for_a_closed_server_waits_for_its_connections_from_3_12_on(run:
         server.close()
         waiting = asyncio.create_task(server.wait_closed())
         await asyncio.sleep(0.01)
-        assert waiting.done() is (sys.version_info < (3, 12))
+        assert not waiting.done()
         writer.close()
         await waiting
 

@@ -74,6 +74,7 @@ def on_hosts(expression: str, folder: Path) -> list[str]:
         "','.join(set(NAMES))",
         "next(iter(set(NAMES)))",
         "set(NAMES).pop()",
+        "[*each for each in [set(NAMES)]]",
         "min(set(NAMES), key=bool)",
         "list(set(enumerate(NAMES)))",
         "list(set(Colour))",

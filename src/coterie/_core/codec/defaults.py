@@ -48,13 +48,13 @@ def with_explicit_defaults(value: object, may_be_plain: bool = True) -> Any:
         for at in never_none:  # With `note: str = None`, a reader would reject the default, so leave it out.
             held[at] = msgspec.UNSET if held[at] is None else held[at]
         return twin(*held)
-    if isinstance(value, dict):
+    if isinstance(value, (dict, frozendict)):
         # Fast path: a round trip shows that the dict holds only plain data much sooner than walking it.
         with suppress(OverflowError, TypeError, ValueError, msgspec.DecodeError):
             if may_be_plain and msgspec.msgpack.decode(msgspec.msgpack.encode(value)) == value:
                 return value
         return dict(zip(_write_each(value, False), _write_each(value.values(), False), strict=True))
-    if isinstance(value, list | tuple | set | frozenset):
+    if isinstance(value, (list, tuple, set, frozenset)):
         return _write_each(value, may_be_plain)
     return value
 
@@ -99,5 +99,5 @@ def _struct_without_defaults(cls: type) -> tuple[type[msgspec.Struct], set[str],
 def _has_wrong_none(field: inspect.Field) -> bool:
     choices = getattr(field.type, "types", [field.type])
     return field.default is None and not any(
-        isinstance(each, inspect.NoneType | inspect.AnyType) for each in choices
+        isinstance(each, (inspect.NoneType, inspect.AnyType)) for each in choices
     )

@@ -6,21 +6,19 @@ import sys
 import zlib
 from collections.abc import Iterator, Mapping, Set
 from contextlib import suppress
-from types import NoneType, UnionType
-from typing import TYPE_CHECKING, Annotated, Any, Union, get_args, get_origin, get_type_hints
+from types import NoneType
+from typing import Annotated, Any, Union, get_args, get_origin, get_type_hints
 
 from msgspec import Meta, inspect
+lazy from pydantic import AliasPath, BaseModel
 
 from .annotations import unaliased, with_types
-
-if TYPE_CHECKING:
-    from pydantic import AliasPath, BaseModel
-
 
 TYPE_KEY = "$type"
 """The key that names the class of an object in a union of dataclasses or models."""
 UNSET_KEY = "__unset__"
 """The key that lists the fields of a pydantic model that were not set."""
+DICTS = (inspect.DictType, inspect.FrozenDictType)
 LISTS = (inspect.ListType, inspect.SetType, inspect.FrozenSetType, inspect.VarTupleType)
 _LIMITS = ("gt", "ge", "lt", "le", "multiple_of", "min_length", "max_length")
 _DESCRIPTIONS = (inspect.Type, inspect.Field)
@@ -81,7 +79,7 @@ def _decodable(tp: Any) -> Any:
     plain = unaliased(tp)
     origin = get_origin(plain)
     given = get_args(plain)
-    if origin in {Union, UnionType}:
+    if origin is Union:
         members = [each for each in _members(plain) if each is not NoneType]
         objects = [each for each in members if is_model(each) or dataclasses.is_dataclass(_class_of(each))]
         if len(objects) > 1 or (len(members) > 1 and any(map(is_model, objects))):
@@ -102,7 +100,7 @@ def _decodable(tp: Any) -> Any:
 
 def _members(tp: object) -> list[object]:
     plain = unaliased(tp)
-    if get_origin(plain) in {Union, UnionType}:
+    if get_origin(plain) is Union:
         return [member for each in get_args(plain) for member in _members(each)]
     if get_origin(plain) is Annotated and not any(isinstance(each, Meta) for each in get_args(plain)):
         return _members(get_args(plain)[0])
@@ -159,7 +157,7 @@ def parts(info: object, *, in_models: bool = False) -> Iterator[Any]:
     seen = set[int]()
     while pending:
         part = pending.pop()
-        if isinstance(part, tuple | list):
+        if isinstance(part, (tuple, list)):
             pending += reversed(part)
         elif isinstance(part, _DESCRIPTIONS) and id(part) not in seen:
             seen.add(id(part))
@@ -186,7 +184,7 @@ def fingerprint(info: inspect.Type) -> int:
     facts: list[object] = []
     for part in parts(info, in_models=True):
         settings = (getattr(part, name) for name in part.__struct_fields__ if name != "default")
-        facts += [type(part).__name__, *(each for each in settings if isinstance(each, str | int | float))]
+        facts += [type(part).__name__, *(each for each in settings if isinstance(each, (str, int, float)))]
         if isinstance(part, inspect.EnumType):
             facts += [member.value for member in part.cls]
         elif isinstance(part, inspect.LiteralType):
@@ -226,8 +224,8 @@ def names_in_data(cls: type[BaseModel], name: str) -> tuple[list[str | AliasPath
 def type_info(tp: Any) -> inspect.Type:
     """Return msgspec's description of a type. Raises `TypeError` or `NameError` if it is unsupported.
 
-    A union of a fixed-length tuple and a constrained type is rejected here, because msgspec 0.22 and 0.23
-    crash the process on such a union.
+    A union of a fixed-length tuple and a constrained type is rejected here, because msgspec
+    crashes the process on such a union.
     """
     pending = [tp]
     seen = dict[int, object]()
@@ -257,7 +255,7 @@ def type_info(tp: Any) -> inspect.Type:
 
 def _choices(tp: Any) -> Iterator[Any]:
     """Yield the members of a union and their annotations, looking through aliases and `NewType`."""
-    if get_origin(tp) in {Union, UnionType, Annotated}:
+    if get_origin(tp) in {Union, Annotated}:
         for each in get_args(tp):
             yield from _choices(each)
     elif (inner := getattr(tp, "__supertype__", None) or getattr(tp, "__value__", None)) is not None:
@@ -290,7 +288,7 @@ def hashed_types(tp: Any) -> list[Any]:
             elif isinstance(cls := get_origin(each) or each, type):
                 types = dict(zip(getattr(cls, "__parameters__", ()), get_args(each), strict=False))
                 pending += [with_types(field, types) for field in _field_types(cls)]
-                if issubclass(cls, Set | Mapping):
+                if issubclass(cls, (Set, Mapping)):
                     found += [member for member in get_args(each)[:1] if member not in found]
     return found
 

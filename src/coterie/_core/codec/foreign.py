@@ -36,9 +36,9 @@ def to_scalar(value: Any) -> object:
 
 def without_numpy(value: object) -> object:
     """Replace numpy's scalars by standard values, also inside lists, tuples and dicts."""
-    if isinstance(value, dict):
+    if isinstance(value, (dict, frozendict)):
         return {key: without_numpy(held) for key, held in value.items()}
-    if isinstance(value, list | tuple):
+    if isinstance(value, (list, tuple)):
         return [without_numpy(held) for held in value]
     if scalar_type(type(value)) and not isinstance(value, PurePath):
         return to_scalar(value)

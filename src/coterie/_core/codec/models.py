@@ -9,15 +9,12 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from datetime import datetime
 from itertools import zip_longest
-from typing import TYPE_CHECKING, Any, TypeGuard
+from typing import Any, TypeGuard
 
 import msgspec
+lazy from pydantic import BaseModel
 
 from .descriptions import UNSET_KEY, is_model
-
-if TYPE_CHECKING:
-    from pydantic import BaseModel
-
 
 _ROOT_KEY = "__root__"
 """The key for the data of a model that is not dumped as a mapping, such as a `RootModel` of a list."""
@@ -96,7 +93,7 @@ def dump_for_json(model: BaseModel) -> object:
 
 
 def _has_bytes(data: object) -> bool:
-    if isinstance(data, dict):
+    if isinstance(data, (dict, frozendict)):
         return any(map(_has_bytes, data.values()))
     if isinstance(data, _SEQUENCES):
         return any(map(_has_bytes, data))
@@ -107,10 +104,9 @@ def _with_bytes_of(as_json: Any, data: object) -> object:
     """Return `data` with its bytes taken from `as_json`, in which pydantic has also masked the secrets."""
     if not _has_bytes(data):
         return data
-    if isinstance(data, dict) and isinstance(as_json, dict):
-        return dict(
-            zip(data, map(_with_bytes_of, as_json.values(), data.values(), strict=False), strict=True)
-        )
+    if isinstance(data, (dict, frozendict)) and isinstance(as_json, dict):
+        values = map(_with_bytes_of, as_json.values(), data.values(), strict=True)
+        return dict(zip(data, values, strict=True))
     if isinstance(data, _SEQUENCES) and isinstance(as_json, list):
         return list(map(_with_bytes_of, as_json, data, strict=False))
     return as_json
@@ -131,11 +127,11 @@ def _walk(value: object, path: str = "") -> Iterator[tuple[str, object]]:
         yield path, type(value)
         for field in dataclasses.fields(value):
             yield from _walk(getattr(value, field.name, None), f"{path}.{field.name}")
-    elif isinstance(value, dict):
+    elif isinstance(value, (dict, frozendict)):
         for index, (key, held) in enumerate(value.items()):
             yield f"{path}[{index}]", key
             yield from _walk(held, f"{path}[{index}]")
-    elif isinstance(value, list | tuple | deque):
+    elif isinstance(value, (list, tuple, deque)):
         for index, held in enumerate(value):
             yield from _walk(held, f"{path}[{index}]")
     else:

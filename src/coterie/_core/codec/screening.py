@@ -107,7 +107,7 @@ def _containers(value: object, max_depth: int) -> list[_Container]:
     level = [value]
     found = list[_Container]()
     for _ in range(max_depth + 1):
-        inner = [each for each in level if isinstance(each, list | dict)]
+        inner = [each for each in level if isinstance(each, (list, dict))]
         if not inner:
             return found
         found += inner

@@ -27,7 +27,7 @@ def tagged_classes(info: inspect.Type) -> set[type]:
     for part in parts(info):
         if isinstance(part, ChoiceType):
             objects = (
-                each for each in part.types if isinstance(each, inspect.DataclassType | inspect.CustomType)
+                each for each in part.types if isinstance(each, (inspect.DataclassType, inspect.CustomType))
             )
             found.update(get_origin(each.cls) or each.cls for each in objects if not scalar_type(each.cls))
         elif isinstance(part, inspect.StructType) and any(
@@ -54,9 +54,9 @@ def tagged(value: object, classes: Collection[type], dump: Callable[[object], ob
             names = [field.name for field in dataclasses.fields(value)]  # type: ignore[arg-type]
             fields = {name: held for name in names if (held := getattr(whole, name)) is not msgspec.UNSET}
         return {TYPE_KEY: type(value).__name__, **fields} if isinstance(fields, dict) else fields
-    if isinstance(value, dict):
+    if isinstance(value, (dict, frozendict)):
         return {key: tagged(held, classes, dump) for key, held in value.items()}
-    if isinstance(value, list | tuple | set | frozenset):
+    if isinstance(value, (list, tuple, set, frozenset)):
         return [tagged(held, classes, dump) for held in value]
     return value
 

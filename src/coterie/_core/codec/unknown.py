@@ -2,15 +2,12 @@
 
 import functools
 from collections.abc import Callable, Iterable, Mapping, Set
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from msgspec import inspect
+lazy from pydantic import BaseModel
 
-from .descriptions import LISTS, TYPE_KEY, UNSET_KEY, described, is_model, names_in_data
-
-if TYPE_CHECKING:
-    from pydantic import BaseModel
-
+from .descriptions import DICTS, LISTS, TYPE_KEY, UNSET_KEY, described, is_model, names_in_data
 
 Find = Callable[[object], tuple[str, str] | None]
 """A function that finds the first unknown field in data that was decoded without a type.
@@ -63,7 +60,7 @@ def _new_finder(info: inspect.Type | None, begun: _Finders) -> Find | None:
         return _in_union([(tp, _finder(tp, begun)) for tp in info.types])
     if isinstance(info, LISTS):
         return _in_list(_finder(info.item_type, begun))
-    if isinstance(info, inspect.DictType):
+    if isinstance(info, DICTS):
         return _in_dict(_finder(info.value_type, begun))
     cls: Any = getattr(info, "cls", None)
     if is_model(cls) and cls.__pydantic_root_model__:
@@ -160,7 +157,7 @@ def _may_be(data: object, info: Any) -> bool:
         tag_field = getattr(info, "tag_field", None)
         if tag_field is not None:
             return bool(data.get(tag_field) == info.tag)
-        return isinstance(info, (*_OBJECTS, inspect.DictType, inspect.CustomType, inspect.AnyType))
+        return isinstance(info, (*_OBJECTS, *DICTS, inspect.CustomType, inspect.AnyType))
     return isinstance(data, list) and (
         isinstance(info, (*LISTS, inspect.CustomType)) or _element_types(info) is not None
     )

@@ -132,7 +132,7 @@ def _tags(codec: Codec[Any]) -> list[tuple[str, object]]:
 
 
 def _is_tag(constants: frozenset[tuple[str, object]], name: object, value: object) -> bool:
-    return isinstance(value, str | int) and (name, value) in constants
+    return isinstance(value, (str, int)) and (name, value) in constants
 
 
 def _match_elements(known: Sequence[object], new: Sequence[object]) -> list[int | None]:
@@ -217,7 +217,11 @@ def _without_defaults(value: Any) -> object:
         return value
     if type(value) is tuple:
         return [held if type(held) in PLAIN else _without_defaults(held) for held in value]
-    if is_model(type(value)) and value.__pydantic_root_model__ and not isinstance(value.root, dict):
+    if (
+        is_model(type(value))
+        and value.__pydantic_root_model__
+        and not isinstance(value.root, (dict, frozendict))
+    ):
         return _without_defaults(value.root)
     if is_model(type(value)):
         dump = partial(value.model_dump, by_alias=True, round_trip=True)
@@ -243,14 +247,14 @@ def _without_defaults(value: Any) -> object:
             if not _is_fixed_default(each, held)
         }
         return shown | further
-    if isinstance(value, dict):
+    if isinstance(value, (dict, frozendict)):
         if all(type(key) is str for key in value):
             return {key: _without_defaults(held) for key, held in value.items()}
         keys = sorted(value, key=canonical)  # The encoder sorts only string keys.
         return msgspec.Raw(ENCODER.encode({key: msgspec.Raw(canonical(value[key])) for key in keys}))
-    if isinstance(value, list | tuple):
+    if isinstance(value, (list, tuple)):
         return [_without_defaults(held) for held in value]
-    if isinstance(value, set | frozenset):
+    if isinstance(value, (set, frozenset)):
         return sorted(map(_without_defaults, value), key=_canonical)
     return value
 
@@ -275,9 +279,9 @@ def _record_defaults(value: Any, names: dict[str, bool]) -> None:
             found = [(field_place(first + at), all(defaults[at:])) for at in range(len(defaults))]
         else:
             found = [(field.encode_name, same) for field, same in zip(info.fields, defaults, strict=True)]
-    elif isinstance(value, dict):
+    elif isinstance(value, (dict, frozendict)):
         inside = value.values()
-    elif isinstance(value, list | tuple | set | frozenset):
+    elif isinstance(value, (list, tuple, set, frozenset)):
         inside = value
     for name, default in found:
         names[name] = names.get(name, True) and default

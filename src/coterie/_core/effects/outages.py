@@ -48,7 +48,7 @@ def is_cancelled() -> bool:
 
 def is_panic(error: BaseException) -> bool:
     """Return whether `error` is neither an `Exception` nor a request to stop. `SystemExit` is an example."""
-    return not isinstance(error, Exception | asyncio.CancelledError | GeneratorExit | KeyboardInterrupt)
+    return not isinstance(error, (Exception, asyncio.CancelledError, GeneratorExit, KeyboardInterrupt))
 
 
 def outage_backoff_s(outages: int) -> float:

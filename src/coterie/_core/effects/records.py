@@ -87,7 +87,7 @@ def digest_of(arguments: object) -> bytes:
 
 def classes_in(value: object) -> list[str]:
     """Return the class name of a value, or those of its items. A value's digest does not cover its class."""
-    return [type(each).__name__ for each in (value if isinstance(value, list | tuple) else (value,))]
+    return [type(each).__name__ for each in (value if isinstance(value, (list, tuple)) else (value,))]
 
 
 def up_to_last_effect(records: Sequence[Record], changed: Collection[str]) -> int:

@@ -33,7 +33,7 @@ def digest_of_key(key: object, of: str) -> bytes:
     `of` names the caller in the error message.
     """
     parts = key if isinstance(key, tuple) and key else (key,)
-    is_fit = all(isinstance(each, str | int | UUID) and not isinstance(each, bool) for each in parts)
+    is_fit = all(isinstance(each, (str, int, UUID)) and not isinstance(each, bool) for each in parts)
     digest = digest_of(key) if is_fit and key != "" else b""
     if not digest:
         raise InvalidArgument(

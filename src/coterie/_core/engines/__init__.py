@@ -16,6 +16,7 @@ from contextlib import suppress
 from importlib import import_module
 from pkgutil import resolve_name
 from typing import Any
+lazy from importlib.metadata import entry_points
 
 from ..errors import InvalidConfiguration, most_similar
 from ..ports.engine import EngineDescriptor, Guarantees
@@ -41,8 +42,6 @@ def all_engines() -> Iterator[EngineDescriptor]:
     """Yield the descriptors of the built-in engines, then those registered by entry points."""
     for name in _BUILT_IN:
         yield import_module(f"{__name__}.{name}").ENGINE
-
-    from importlib.metadata import entry_points  # Slow to import, and a built-in engine does not need it.
 
     for point in entry_points(group="coterie.engines"):
         with suppress(ModuleNotFoundError):  # The package is gone, but its entry point remains.

@@ -4,6 +4,7 @@ from collections.abc import Awaitable, Callable
 from datetime import timedelta
 
 from ..kernel.declarations import Declarations, checked_function, checked_name
+from ..no_effect import replaced_parameter
 from .coordination import WaitTime
 from .election import Election
 from .leaders import LeaderFunction
@@ -43,24 +44,17 @@ class CoordinationDeclarations(Declarations):
         lock.read._presence = lock.write._presence = self._presence
         return self._named("read-write lock", lock)
 
-    def semaphore(
-        self,
-        name: str,
-        permits: int | None = None,
-        *,
-        wait_s: WaitTime | timedelta = "auto",
-        places: int | None = None,
-    ) -> Semaphore:
+    @replaced_parameter("places", "permits")
+    def semaphore(self, name: str, permits: int, *, wait_s: WaitTime | timedelta = "auto") -> Semaphore:
         """Return the semaphore `name`, which up to `permits` tasks can hold concurrently. See `Semaphore`.
 
         Args:
             name: Identifies the semaphore in the cluster.
-            permits: How many tasks may hold it at a time, from 1 to 500. Required.
+            permits: How many tasks may hold it at a time, from 1 to 500.
             wait_s: The most seconds to wait. None means no limit. `"auto"` is a minute, or two leases if that
                 is longer.
-            places: The former name of `permits`, which Coterie 0.6 will not accept.
         """
-        return self._named("semaphore", Semaphore(name, permits, wait_s=wait_s, places=places))
+        return self._named("semaphore", Semaphore(name, permits, wait_s=wait_s))
 
     def election(self, name: str, *, wait_s: float | timedelta | None = None) -> Election:
         """Return the election `name`: `async with election as lease:` waits until this task leads.

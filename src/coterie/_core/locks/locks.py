@@ -10,7 +10,6 @@ from ..concurrency.synchronous.forwarding import leave_block
 from ..concurrency.synchronous.portal import calling_thread
 from ..concurrency.synchronous.transactions import is_in_transaction
 from ..errors import InvalidArgument
-from ..no_effect import warn_of_old_name
 from ..ranges import in_seconds
 from .coordination import WaitTime, bound
 from .lease import Lease
@@ -30,7 +29,7 @@ class Lockable(Synchronous):
     def __init__(self, spec: QueueSpec, wait_s: WaitTime | timedelta) -> None:
         """Only Coterie calls this constructor."""
         limit: WaitTime = in_seconds(wait_s)
-        is_seconds = isinstance(limit, int | float) and limit >= 0
+        is_seconds = isinstance(limit, (int, float)) and limit >= 0
         if not is_seconds and limit not in {"auto", None}:
             raise InvalidArgument(f"wait_s must be at least 0, 'auto', or None for no limit, got {wait_s!r}")
         self._spec = spec
@@ -155,31 +154,10 @@ class Semaphore(Lockable):
     with `fence=lease` is refused only once that lease itself has ended.
     """
 
-    def __init__(
-        self,
-        name: str,
-        permits: int | None = None,
-        *,
-        wait_s: WaitTime | timedelta = "auto",
-        places: int | None = None,
-    ) -> None:
-        if (permits is None) == (places is None):
-            raise InvalidArgument(
-                f"the semaphore {name!r} requires exactly one number of permits",
-                hint=f"write app.semaphore({name!r}, permits=5)",
-            )
-        if places is not None:
-            warn_of_old_name(f"places of the semaphore {name!r}", "permits", "parameter")
-            permits = places
+    def __init__(self, name: str, permits: int, *, wait_s: WaitTime | timedelta = "auto") -> None:
         if type(permits) is not int or not 1 <= permits <= _MAX_PERMITS:
             raise InvalidArgument(f"a semaphore must have 1 to {_MAX_PERMITS} permits, got {permits!r}")
         self.permits: int = permits
         """How many tasks may hold it at a time."""
         spec = QueueSpec("semaphore", checked_name("a semaphore", name), Mode.EXCLUSIVE, permits, mixed=True)
         super().__init__(spec, wait_s)
-
-    @property
-    def places(self) -> int:
-        """The former name of `permits`, which Coterie 0.6 will remove."""
-        warn_of_old_name("Semaphore.places", "permits", "attribute")
-        return self.permits

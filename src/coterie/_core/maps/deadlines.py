@@ -20,7 +20,7 @@ _MAX_TTL_S = 100 * 365 * 86_400
 
 def check_ttl(ttl_s: object) -> None:
     """Raise `InvalidArgument` unless `ttl_s` is a valid time to live."""
-    if isinstance(ttl_s, bool) or not isinstance(ttl_s, int | float) or not 0 < ttl_s <= _MAX_TTL_S:
+    if isinstance(ttl_s, bool) or not isinstance(ttl_s, (int, float)) or not 0 < ttl_s <= _MAX_TTL_S:
         raise InvalidArgument(
             f"ttl_s must be a number of seconds above 0 and up to 100 years, got {ttl_s!r}",
             hint='leave it out to keep the entry forever; "keep" keeps the deadline that the entry has',

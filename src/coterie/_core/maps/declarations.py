@@ -2,7 +2,7 @@
 
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any, Concatenate, overload
+from typing import Any, Concatenate, TypeForm, overload
 
 from ..effects import Key
 from ..kernel.declarations import Declarations, checked_function, checked_name
@@ -15,7 +15,7 @@ from .transactions import Transaction, Transactional
 class StateDeclarations(Declarations):
     """The part of `App` that declares maps and transactions."""
 
-    def map[V](self, name: str, tp: type[V], *, durability: Durability = Durability.NONE) -> StrongMap[V]:
+    def map[V](self, name: str, tp: TypeForm[V], *, durability: Durability = Durability.NONE) -> StrongMap[V]:
         """Declare a linearizable map from strings to values of type `tp`, stored in the engine.
 
         Args:

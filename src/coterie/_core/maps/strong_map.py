@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Mapping
 from contextlib import aclosing
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, overload
+from typing import TYPE_CHECKING, Any, TypeForm, overload
 
 import msgspec
 
@@ -49,7 +49,7 @@ class StrongMap[V](MapValues[V], Synchronous):
     def __init__(
         self,
         name: str,
-        tp: type[V],
+        tp: TypeForm[V],
         *,
         durability: Durability = Durability.NONE,
         payload_hook: PayloadHook = PLAIN_PAYLOADS,
@@ -92,7 +92,7 @@ class StrongMap[V](MapValues[V], Synchronous):
         Raises:
             TooLarge: `atomic` is set, and there are more than 128 keys.
         """
-        if isinstance(keys, str | bytes) or not hasattr(keys, "__iter__"):
+        if isinstance(keys, (str, bytes)) or not hasattr(keys, "__iter__"):
             raise InvalidArgument(
                 f"get_many requires a list of keys, got {keys!r:.60}", hint="use get for one key"
             )

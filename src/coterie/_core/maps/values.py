@@ -2,6 +2,7 @@
 
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Iterator
+from typing import TypeForm
 
 import msgspec
 
@@ -36,7 +37,7 @@ class Item[V](msgspec.Struct, frozen=True):
 class MapValues[V]:
     """The part of a `StrongMap` that encodes and checks its values."""
 
-    def __init__(self, name: str, tp: type[V], payload_hook: PayloadHook) -> None:
+    def __init__(self, name: str, tp: TypeForm[V], payload_hook: PayloadHook) -> None:
         """Only Coterie calls this constructor."""
         self.name = name
         """The name under which it is declared."""

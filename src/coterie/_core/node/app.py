@@ -1,7 +1,9 @@
 """The class `App`, which collects the declarations of one application."""
 
 from contextlib import AbstractAsyncContextManager
-from typing import TYPE_CHECKING, cast
+from typing import cast
+
+lazy from coterie._ops.mount import MountedNode, asgi
 
 from ..concurrency.synchronous import BlockingApp, sync_types
 from ..kernel.settings.config import NodeConfig
@@ -14,9 +16,6 @@ from ..tasks.hooks import ContextDeclarations
 from .connection import Connection, connect, connect_implicitly
 from .extensions import Extensible
 from .lifespans import LifespanDeclarations
-
-if TYPE_CHECKING:
-    from coterie._ops.mount import MountedNode
 
 
 class App(
@@ -75,6 +74,4 @@ class App(
             member: False is for platforms such as AWS Lambda, which freeze a process between requests. The
                 process then serves HTTP, but leaves runs and leadership to other nodes.
         """
-        from coterie._ops.mount import asgi
-
         return asgi(self, config=config, member=member)

@@ -13,6 +13,8 @@ from ..sql.connector import Connectors
 from ..tasks.block import WorkflowBlock, definitions_of
 from .extensions import Extensible
 from .lifespans import LifespanBlock
+lazy from ..sql.block import TablesBlock
+lazy from ..worker.block import WorkerBlock
 
 
 def blocks_of(app: Extensible) -> list[type[Block]]:
@@ -26,8 +28,6 @@ def blocks_of(app: Extensible) -> list[type[Block]]:
     if definitions_of(app):
         blocks.append(WorkflowBlock)
     if app.state(Connectors):
-        from ..sql.block import TablesBlock
-
         blocks.append(TablesBlock)
     return [*blocks, *app._extensions]
 
@@ -48,8 +48,6 @@ def blocks_of_process(
     for extension in app._extensions:
         blocks = extension.arrange(blocks, config, ports, node=node)
     if node and WorkflowBlock in blocks:
-        from ..worker.block import WorkerBlock
-
         blocks.insert(blocks.index(WorkflowBlock) + 1, WorkerBlock)
     blocks.sort(key=attrgetter("order"))
     return [*blocks, *extra]

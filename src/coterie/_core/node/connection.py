@@ -21,6 +21,7 @@ from .default_engine import with_default_engine
 from .extensions import Extensible
 from .settings import resolve
 from .status import NodeStatus, node_statuses
+lazy from .opening import open_runtime
 
 _log = logging.getLogger("coterie.node")
 
@@ -56,8 +57,6 @@ async def connect(
     `timeout_s` is one deadline for everything inside the `async with`. `blocks` and `observers` are as for
     `Node`.
     """
-    from .opening import open_runtime
-
     if config is None:
         config, _ = resolve({"engine": engine}, os.environ, app=app)
     elif engine is not None:

@@ -4,7 +4,10 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack
 from pathlib import Path
-from typing import TYPE_CHECKING, ClassVar, NamedTuple
+from typing import ClassVar, NamedTuple
+
+lazy from coterie._ops.doctor import DoctorCheck, Facts, Finding
+lazy from coterie._ops.http import Gateway, HttpListener, Route
 
 from ..errors import InvalidConfiguration
 from ..kernel.declarations import Declarations
@@ -16,10 +19,6 @@ from ..ports.entropy import Entropy
 from ..ports.log import Log
 from ..ports.store import Store
 from ..ports.tls import Credentials
-
-if TYPE_CHECKING:
-    from coterie._ops.doctor import DoctorCheck, Facts, Finding
-    from coterie._ops.http import Gateway, HttpListener, Route
 
 
 class OpenedEngines(NamedTuple):

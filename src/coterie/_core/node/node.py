@@ -5,7 +5,10 @@ import logging
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import AsyncExitStack
 from datetime import timedelta
-from typing import TYPE_CHECKING, NoReturn
+from typing import NoReturn
+
+lazy from coterie._ops.http import Gateway, GatewayConfig
+lazy from coterie._ops.node import REPORTING_BLOCKS, NodeHttp, NodeMetrics
 
 from ..errors import CoterieError, InvalidConfiguration
 from ..kernel.operations import Observer
@@ -14,15 +17,12 @@ from ..kernel.settings.config import DEFAULT_DRAIN_S, NodeConfig
 from ..ports import Clock, SharingScope
 from ..ports.context import CURRENT, Call
 from ..ranges import in_seconds
+from ..system.imports import import_lazy_modules_of_program
 from ..version import __version__
 from .extensions import Extensible
 from .settings import configured
 from .status import FACTS, NodeFacts
-
-if TYPE_CHECKING:
-    from coterie._ops.http import Gateway, GatewayConfig
-    from coterie._ops.node import NodeHttp, NodeMetrics
-
+lazy from .opening import open_runtime
 
 _log = logging.getLogger("coterie.node")
 
@@ -58,6 +58,7 @@ class Node:
         self.app = app
         """The app that the node runs."""
         self._member = member
+        import_lazy_modules_of_program(app)
         self.config: NodeConfig = configured(app, config or NodeConfig())
         """The node's settings."""
         self.runtime: Runtime
@@ -81,10 +82,6 @@ class Node:
         Raises `InvalidConfiguration`, `Unsupported`, `CorruptData` or `Unavailable`, each of which says what
         to do. After a failure, everything that was opened is closed again.
         """
-        from coterie._ops.node import REPORTING_BLOCKS, NodeHttp, NodeMetrics
-
-        from .opening import open_runtime
-
         blocks = self._blocks
         if self._member:
             blocks += REPORTING_BLOCKS

@@ -20,7 +20,6 @@ from ..kernel.secrets import read_secret
 from ..kernel.settings.config import (
     CONFIG_FILE,
     OPTIONS,
-    RENAMED,
     NodeConfig,
     Option,
     Settings,
@@ -28,7 +27,7 @@ from ..kernel.settings.config import (
     check_lines,
     options_of,
 )
-from ..no_effect import warn_of_old_name
+from ..no_effect import REPLACED_SETTINGS, refuse_removed
 from ..ports.logins import LOGIN_SOURCES, login_of_url
 from ..ranges import check_known
 from .default_engine import with_default_engine
@@ -106,7 +105,7 @@ def resolve(
             raise InvalidConfiguration(
                 f"--{name.replace('_', '-')} belongs to an extension that the app does not use"
             )
-    environ = _with_new_variables(environ)
+    _check_removed_variables(environ)
     file = read_file(path, extensions, strict=strict)
     settings = {name: _find(option, command_line, environ, file, path) for name, option in options.items()}
     if app is not None:
@@ -126,15 +125,12 @@ def resolve(
     return config, list(settings.values())
 
 
-def _with_new_variables(environ: Mapping[str, str]) -> Mapping[str, str]:
-    """Translate old names. Both may be set during an upgrade, in which two releases share an environment."""
-    for old, new in RENAMED.items():
-        variable = f"COTERIE_{old.upper()}"
-        new_variable = OPTIONS[new].environment
-        if variable in environ and new_variable not in environ:
-            warn_of_old_name(variable, new_variable)
-            environ = {**environ, new_variable: environ[variable]}
-    return environ
+def _check_removed_variables(environ: Mapping[str, str]) -> None:
+    """Refuse a removed variable that stands without its replacement. Ignoring it would change the setting."""
+    for removed, replacement in REPLACED_SETTINGS.items():
+        variable = f"COTERIE_{removed.upper()}"
+        if variable in environ and OPTIONS[replacement].environment not in environ:
+            refuse_removed(variable, OPTIONS[replacement].environment)
 
 
 def _find(
@@ -268,10 +264,6 @@ def read_file(
     given = {name: dict(_table(content, name, path)) for name in tables}
     found = {key: value for key, value in content.items() if key not in tables}
     for name, table in given.items():
-        for old, new in RENAMED.items():
-            if old in table and places[new] == name:
-                warn_of_old_name(f"{old} in {path}", new)
-                table.setdefault(new, table.pop(old))
         for key in list(table):
             if key in places or name != "gateway":  # The gateway checks its other keys when it starts.
                 _check_key_table(key, name, places, (), path)
@@ -308,6 +300,8 @@ def _check_key_table(
 ) -> None:
     """Raise `InvalidConfiguration` unless `key` is a setting of `table`. The error may suggest `others`."""
     where = f"under [{table}]" if table else "above all tables"
+    if key in REPLACED_SETTINGS:
+        refuse_removed(f"{key} in {path}", REPLACED_SETTINGS[key])
     check_known(key, (*others, *places), f"{path} has an unknown key {key!r} {where}")
     if (home := places.get(key, table)) != table:
         place = f"under [{home}]" if home else "above all tables"

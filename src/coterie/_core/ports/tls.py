@@ -7,12 +7,6 @@ from typing import Protocol
 import msgspec
 
 
-def strict_tls(context: ssl.SSLContext) -> ssl.SSLContext:
-    """Make `context` reject certificates that violate RFC 5280, as Python 3.13 does by default. Return it."""
-    context.verify_flags |= ssl.VERIFY_X509_STRICT
-    return context
-
-
 class Certificate(msgspec.Struct, frozen=True, gc=False):
     """The relevant fields of an X.509 certificate. Times are seconds since 1970."""
 

@@ -51,11 +51,8 @@ def inline_threads() -> Generator[None]:
     They become part of the body, so each replay calls them again: they must be quick, deterministic and free
     of effects. Outside a body, this changes nothing.
     """
-    token = _IS_INLINE.set(True)
-    try:
+    with _IS_INLINE.set(True):
         yield
-    finally:
-        _IS_INLINE.reset(token)
 
 
 class Unloaded(BaseException):
@@ -191,7 +188,7 @@ class DeterministicLoop(_WithoutIO):
         self._now = max(self._now, to)
         outer, hooks = _get_running_loop(), sys.get_asyncgen_hooks()
         task = None if outer is None else asyncio.current_task(outer)
-        if outer and task:  # Since Python 3.14, the current task belongs to the thread, not to the loop.
+        if outer and task:  # The current task belongs to the thread, not to the loop.
             _leave_task(outer, task)
         self.outer = outer
         _set_running_loop(self)
@@ -337,7 +334,7 @@ class DeterministicLoop(_WithoutIO):
     ) -> Timer:
         return self.call_at(self._now + delay, callback, *args, context=context)
 
-    def create_task[T](  # type: ignore[override]
+    def create_task[T](
         self, coro: Coroutine[Any, Any, T], *, context: Context | None = None, **options: object
     ) -> asyncio.Task[T]:
         context = copy_context() if context is None else context

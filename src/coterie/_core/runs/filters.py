@@ -174,7 +174,7 @@ def _text_of(value: object) -> str | None:
         return value
     if isinstance(value, float):
         return f"{Decimal(repr(value)):f}"  # Without an exponent, as PostgreSQL writes it.
-    if isinstance(value, bool | int):
+    if isinstance(value, (bool, int)):
         return msgspec.json.encode(value).decode()
     return None
 

@@ -24,11 +24,11 @@ class OtherApps(dict[str, str]):
     """The base URLs of the apps that this one calls, by name."""
 
     def link_to(self, description: str) -> str | None:
-        """Return the page of a remote run in its app's console, in the form that release 0.4 knows too."""
+        """Return the page of a remote run in its app's console."""
         found = _DESCRIPTION.fullmatch(description)
         if found is None or found["app"] not in self:
             return None
-        return f"{self[found['app']].rstrip('/')}/console/#workflows?{urlencode({'run': found['path']})}"
+        return f"{self[found['app']].rstrip('/')}/console/#runs?{urlencode({'run': found['path']})}"
 
 
 class RemoteWait(NamedTuple):

@@ -3,6 +3,8 @@
 import re
 from functools import lru_cache
 
+lazy from cronsim import CronSim
+
 from ..ranges import DAY_S
 from .cron import Cron, Every, Timing
 
@@ -29,8 +31,6 @@ def _every(seconds: float) -> str:
 
 @lru_cache(maxsize=1024)
 def _cron(cron: Cron) -> str:
-    from cronsim import CronSim
-
     minute, hour, day, month, weekday = cron.fields
     either_suffices = not day.startswith("*") and not weekday.startswith("*")
     if either_suffices and (_is_daily(day, "*") or _is_daily("*", weekday)):

@@ -1,15 +1,14 @@
 """The method of `App` that declares the application's SQL database."""
 
-from typing import TYPE_CHECKING, Any, overload
+from typing import Any, overload
+
+lazy from sqlalchemy import Engine, MetaData
+lazy from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, async_scoped_session, async_sessionmaker
+lazy from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 from ..kernel.declarations import Declarations
-
-if TYPE_CHECKING:
-    from sqlalchemy import Engine, MetaData
-    from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, async_scoped_session, async_sessionmaker
-    from sqlalchemy.orm import Session, scoped_session, sessionmaker
-
-    from .tables import AsyncTables, Tables
+lazy from .sqlalchemy import Alchemy, add_tables
+lazy from .tables import AsyncTables, Tables
 
 
 class TablesDeclarations(Declarations):
@@ -56,9 +55,6 @@ class TablesDeclarations(Declarations):
                 node never creates these tables, and does not start without them.
             name: Distinguishes the databases of an app that has several.
         """
-        from .sqlalchemy import Alchemy, add_tables  # Needs the optional `sqlalchemy` extra.
-        from .tables import AsyncTables, Tables
-
         if metadata is not None:
             add_tables(metadata)
         connector = Alchemy(sessions)

@@ -65,8 +65,5 @@ ONCE: ContextVar[Once | None] = ContextVar("coterie.tables.once", default=None)
 @contextmanager
 def committing_once(key: str, run: str) -> Generator[None]:
     """Make the `with` block an attempt at the work `key`. See `Once`."""
-    token = ONCE.set(Once(key, run))
-    try:
+    with ONCE.set(Once(key, run)):
         yield
-    finally:
-        ONCE.reset(token)

@@ -116,7 +116,7 @@ def of_start(hook: PayloadHook, start: Start) -> OutboxRow:
     now = datetime.fromtimestamp(SystemClock().time(), UTC)
     at = now + timedelta(seconds=options.after_s) if options.after_s else options.at
     expires = options.expires
-    if isinstance(expires, int | float) and not options.debounce_s:
+    if isinstance(expires, (int, float)) and not options.debounce_s:
         expires = max(now, at or now) + timedelta(seconds=expires)
     content = _Start(
         start.arguments, start.message, start.id, at, "" if options.queue is None else options.queue.name,
@@ -185,25 +185,22 @@ def stage(runtime: Runtime, draft: Draft, body: bytes) -> str:
     """Add a row's action to `draft`, on behalf of the sender. Return the path of the row's run, if any."""
     envelope = _read_body(body)
     content = _read_content(runtime.app._payload_hook.decode(envelope.content))
-    before = CURRENT.set(Call(runtime.name, runtime.bindings, None, Metadata(envelope.context)))
-    try:
-        with resumed(envelope.context):
-            if isinstance(content, _Message):
-                destination = runtime.app.state(Destinations).get(envelope.name)
-                if destination is None:
-                    raise NotFound(f"this version of the program declares no {envelope.name}")
-                destination.restore(content.payload).stage(draft)
-                return ""
-            workflow = runtime.app.declared(Workflow).get(envelope.name)
-            if workflow is None:
-                raise NotFound(f"this version of the program declares no workflow {envelope.name!r}")
-            if isinstance(content, _Start):
-                return _stage_start(draft, workflow._definition, content).path
-            run = Handle(workflow._definition, content.id)
-            run._staged(draft, content.message)
-            return run.path
-    finally:
-        CURRENT.reset(before)
+    call = Call(runtime.name, runtime.bindings, None, Metadata(envelope.context))
+    with CURRENT.set(call), resumed(envelope.context):
+        if isinstance(content, _Message):
+            destination = runtime.app.state(Destinations).get(envelope.name)
+            if destination is None:
+                raise NotFound(f"this version of the program declares no {envelope.name}")
+            destination.restore(content.payload).stage(draft)
+            return ""
+        workflow = runtime.app.declared(Workflow).get(envelope.name)
+        if workflow is None:
+            raise NotFound(f"this version of the program declares no workflow {envelope.name!r}")
+        if isinstance(content, _Start):
+            return _stage_start(draft, workflow._definition, content).path
+        run = Handle(workflow._definition, content.id)
+        run._staged(draft, content.message)
+        return run.path
 
 
 async def apply_row(runtime: Runtime, body: bytes) -> None:
@@ -218,7 +215,7 @@ def _stage_start(draft: Draft, workflow: DeclaredWorkflow[..., Any], start: _Sta
     queue = workflow.runs().queues.get(start.queue)
     if queue is None and start.queue:
         raise NotFound(f"this version of the program declares no queue {start.queue!r}")
-    chosen = asdict(start) | {"queue": queue}
+    chosen: dict[str, Any] = asdict(start) | {"queue": queue}
     arguments = chosen.pop("arguments")
     workflow.check(arguments)
     message = chosen.pop("message")

@@ -35,11 +35,8 @@ def is_coteries_work() -> bool:
 @contextmanager
 def as_coteries_work() -> Generator[None]:
     """Make `is_coteries_work` true, for code that runs outside any call of a node."""
-    token = _IS_COTERIES_WORK.set(True)
-    try:
+    with _IS_COTERIES_WORK.set(True):
         yield
-    finally:
-        _IS_COTERIES_WORK.reset(token)
 
 
 def with_connect_limits(options: Mapping[str, Any], dialect: Dialect) -> dict[str, Any]:

@@ -13,6 +13,8 @@ import sqlalchemy as sa
 from sqlalchemy.dialects import mysql
 from sqlalchemy.orm import Session, SessionTransaction
 from sqlalchemy.schema import CreateIndex, CreateTable
+lazy import aiomysql
+lazy import asyncpg
 
 from ..concurrency.hosts import connect_to_any
 from ..concurrency.patches import run_in_forked_children
@@ -50,8 +52,8 @@ _text = lru_cache(maxsize=64)(sa.text)
 _ENGINES: WeakSet[sa.Engine] = WeakSet()
 _WITH_CONNECT_TIMEOUT = {"aiomysql", "mysqldb", "psycopg", "psycopg2", "pymysql"}
 _MYSQL_CANNOT_CONNECT = 2003
-_HAS_OPTIONS_PER_CONNECTION = tuple(map(int, re.findall(r"\d+", sa.__version__)[:3])) >= (2, 0, 48)
-"""Whether `do_connect` gets the options of one connection. Older versions pass those of the whole engine."""
+_IS_SUPPORTED = tuple(map(int, re.findall(r"\d+", sa.__version__)[:2])) >= (2, 1)
+"""Whether SQLAlchemy is recent enough. An application may have installed it without Coterie's extra."""
 
 
 def _adopt(engine: sa.Engine) -> None:
@@ -107,8 +109,6 @@ def _limit_new_connection(_connection: object, entry: sa.pool.ConnectionPoolEntr
 
 async def _connect_aiomysql(**options: Any) -> Any:
     """Connect, with a timeout that includes the handshake. aiomysql's `connect_timeout` covers only TCP."""
-    import aiomysql
-
     connection = aiomysql.Connection(**options)
     try:
         async with asyncio.timeout(options["connect_timeout"]):
@@ -124,7 +124,6 @@ async def _connect_aiomysql(**options: Any) -> Any:
 
 async def _connect_asyncpg(*arguments: object, host: list[str], port: list[int], **options: object) -> Any:
     """Connect to one of several hosts. asyncpg would spend its whole timeout on a silent first one."""
-    import asyncpg
 
     async def connect(address: tuple[str, int]) -> Any:
         return await asyncpg.connect(*arguments, host=address[0], port=address[1], **options)
@@ -272,9 +271,9 @@ class Alchemy(Connector):
     """The `Connector` for a database that is reached through a session factory or an engine."""
 
     def __init__(self, sessions: object) -> None:
-        if not _HAS_OPTIONS_PER_CONNECTION:
+        if not _IS_SUPPORTED:
             raise InvalidConfiguration(
-                f"app.sqlalchemy needs SQLAlchemy 2.0.48 or later, got {sa.__version__}",
+                f"app.sqlalchemy needs SQLAlchemy 2.1 or later, got {sa.__version__}",
                 hint="pip install 'coterie[sqlalchemy]'",
             )
         self._sessions = Sessions(sessions)

@@ -7,7 +7,6 @@ from contextlib import suppress
 from datetime import timedelta
 from functools import partial
 from typing import (
-    TYPE_CHECKING,
     Any,
     Concatenate,
     NoReturn,
@@ -17,6 +16,9 @@ from typing import (
 )
 
 from msgspec.structs import replace
+lazy from sqlalchemy import Connection
+lazy from sqlalchemy.ext.asyncio import AsyncConnection, async_scoped_session
+lazy from sqlalchemy.orm import scoped_session
 
 from ..concurrency.synchronous import sync_types, unwrapped
 from ..errors import InvalidArgument, InvalidConfiguration
@@ -39,15 +41,8 @@ from .relay import CHANNEL
 from .relay_duty import RelayDuty
 from .steps import SqlStep
 
-if TYPE_CHECKING:
-    from sqlalchemy import Connection
-    from sqlalchemy.ext.asyncio import AsyncConnection, async_scoped_session
-    from sqlalchemy.orm import scoped_session
-
-    type _Joinable = Connection | scoped_session[Any]
-    type _JoinableAsync = AsyncConnection | async_scoped_session[Any]
-
-
+type _Joinable = Connection | scoped_session[Any]
+type _JoinableAsync = AsyncConnection | async_scoped_session[Any]
 type AnyWorkflow[**P, R] = (
     Workflow[P, R] | Starter[P, R] | sync_types.BlockingWorkflow[P, R] | sync_types.BlockingStarter[P, R]
 )

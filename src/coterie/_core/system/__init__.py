@@ -1,7 +1,8 @@
 """The `Clock` and `Entropy` ports, implemented with the operating system's clocks and randomness.
 
 The rest of Coterie gets time and randomness through these ports, so that tests and the simulator can
-substitute their own. `cpus.py` and `signals.py` deal with the container that a process may run in.
+substitute their own. `cpus.py` and `signals.py` deal with the container that a process may run in, and
+`imports.py` with the modules that it has loaded.
 """
 
 from .clock import SystemClock

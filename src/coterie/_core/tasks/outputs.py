@@ -1,6 +1,6 @@
 """Outputs, declared with `app.output`: streams of values that steps write, such as a model's tokens."""
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeForm
 
 import msgspec
 
@@ -29,7 +29,7 @@ class OutputItem[R](msgspec.Struct, frozen=True):
 class Output[R](Synchronous):
     """A stream of values that steps write while they work. `handle.read(output)` reads it."""
 
-    def __init__(self, name: str, tp: type[R]) -> None:
+    def __init__(self, name: str, tp: TypeForm[R]) -> None:
         self.name: str = checked_name("an output", name)
         """The name under which it is declared."""
         self._codec: Codec[R] = codec_for(tp)

@@ -1,7 +1,7 @@
 """Queries, declared with `app.query`: values that a run publishes about itself."""
 
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeForm
 
 from ..codec import UNENCODABLE, Codec, codec_for
 from ..concurrency.synchronous import Synchronous, sync_types
@@ -17,7 +17,7 @@ _MAX_BYTES = 32 * 1024
 class Query[R](Synchronous):
     """A value that runs publish, such as their progress. `await handle.query(progress)` reads it."""
 
-    def __init__(self, name: str, tp: type[R]) -> None:
+    def __init__(self, name: str, tp: TypeForm[R]) -> None:
         self.name: str = checked_name("a query", name)
         """The name under which it is declared."""
         self._codec: Codec[R] = codec_for(tp)

@@ -55,7 +55,7 @@ class StepKind(ABC):
 
     def _parks(self, failed: Failed, *, has_effects: bool) -> bool:
         """Return whether giving up on the step parks the run. Otherwise the step just fails."""
-        return isinstance(failed.error, Diverged | Parked)
+        return isinstance(failed.error, (Diverged, Parked))
 
 
 class RunOfStep(Protocol):

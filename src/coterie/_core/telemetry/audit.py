@@ -37,7 +37,7 @@ def outcome_of(error: BaseException | None) -> str:
         return "ok"
     if isinstance(error, CoterieError):
         return "unknown" if error.outcome is Outcome.UNKNOWN else "failed"
-    is_interrupted = isinstance(error, asyncio.CancelledError | KeyboardInterrupt | BrokenPipeError)
+    is_interrupted = isinstance(error, (asyncio.CancelledError, KeyboardInterrupt, BrokenPipeError))
     return "unknown" if is_interrupted else "failed"
 
 

@@ -5,7 +5,7 @@ import re
 import threading
 import traceback
 import zlib
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -83,9 +83,9 @@ def is_secret_name(name: object) -> bool:
 
 def mask_secrets(value: object) -> object:
     """Return a copy of plain data without the values of keys such as `password` or `reset_token`."""
-    if isinstance(value, list | tuple):
+    if isinstance(value, (list, tuple)):
         return [mask_secrets(item) for item in value]
-    if not isinstance(value, dict):
+    if not isinstance(value, Mapping):
         return value
     masked: dict[object, object] = {}
     for name, item in value.items():

@@ -12,14 +12,13 @@ import re
 import sys
 from collections.abc import Generator, Iterable, Mapping
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Literal, NamedTuple, Self
+from typing import Literal, NamedTuple, Self
+
+lazy from opentelemetry import context, propagate, trace
+lazy from opentelemetry.context import Context
 
 from ..ports.context import CURRENT, Carrier, Metadata, trace_in
 from ..version import __version__
-
-if TYPE_CHECKING:
-    from opentelemetry.context import Context
-
 
 type Attributes = Mapping[str, str | int]
 Kind = Literal["internal", "client", "server", "producer", "consumer"]
@@ -34,9 +33,8 @@ def is_tracing() -> bool:
     """Return whether the application has set a `TracerProvider`, which it may do at any time."""
     if "opentelemetry.trace" not in sys.modules:
         return False
-    from opentelemetry import trace
 
-    return not isinstance(trace.get_tracer_provider(), trace.ProxyTracerProvider | trace.NoOpTracerProvider)
+    return not isinstance(trace.get_tracer_provider(), (trace.ProxyTracerProvider, trace.NoOpTracerProvider))
 
 
 def carrier_in(headers: Iterable[tuple[str, str]]) -> Carrier | None:
@@ -46,8 +44,6 @@ def carrier_in(headers: Iterable[tuple[str, str]]) -> Carrier | None:
     """
     names = _W3C_HEADERS
     if is_tracing():
-        from opentelemetry import propagate
-
         names |= {name.lower() for name in propagate.get_global_textmap().fields}
     found: dict[str, str] = {}
     for name, value in headers:
@@ -76,8 +72,6 @@ def current_carrier() -> Carrier | None:
 
 
 def _injected(context: Context | None) -> Carrier | None:
-    from opentelemetry import propagate
-
     carrier: dict[str, str] = {}
     propagate.inject(carrier, context)
     return carrier or None
@@ -95,11 +89,8 @@ def trace_ids() -> TraceIds:
 
     A failure is often logged just after its span has ended. The ids then come from the current call.
     """
-    if is_tracing():
-        from opentelemetry import trace
-
-        if (span := trace.get_current_span().get_span_context()).is_valid:
-            return TraceIds(f"{span.trace_id:032x}", f"{span.span_id:016x}")
+    if is_tracing() and (span := trace.get_current_span().get_span_context()).is_valid:
+        return TraceIds(f"{span.trace_id:032x}", f"{span.span_id:016x}")
     call = CURRENT.get(None)
     return ids_in(call.metadata.context if call and call.metadata else None)
 
@@ -155,8 +146,6 @@ class _RecordedSpan(Span):
         links: Iterable[Carrier],
         expected: tuple[type[Exception], ...],
     ) -> None:
-        from opentelemetry import trace
-
         linked = (trace.get_current_span(_extracted(each)).get_span_context() for each in links)
         by_id = {each.span_id: trace.Link(each) for each in linked if each.is_valid}
         tracer = trace.get_tracer("coterie", __version__)
@@ -171,8 +160,6 @@ class _RecordedSpan(Span):
         self._span.set_attributes(attributes)
 
     def fail(self, error_type: str) -> None:
-        from opentelemetry import trace
-
         self._span.set_attribute("error.type", error_type)
         self._span.set_status(trace.StatusCode.ERROR)
 
@@ -183,8 +170,6 @@ class _RecordedSpan(Span):
 
     @contextmanager
     def current(self) -> Generator[None]:
-        from opentelemetry import context
-
         token = context.attach(self._context)
         try:
             yield
@@ -193,22 +178,16 @@ class _RecordedSpan(Span):
             context.detach(token)
 
     def __enter__(self) -> Self:
-        from opentelemetry import context
-
         self._token = context.attach(self._context)
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        from opentelemetry import context
-
         context.detach(self._token)
         self.end(error)
 
 
 def _extracted(carrier: Carrier | None) -> Context:
     """Return the context that a carrier describes, inheriting nothing from the current context."""
-    from opentelemetry import context, propagate
-
     return propagate.extract(trace_in(carrier) or {}, context.Context())
 
 
@@ -218,7 +197,6 @@ def resumed(carrier: Carrier | None) -> Generator[None]:
     if not is_tracing():
         yield
         return
-    from opentelemetry import context
 
     token = context.attach(_extracted(carrier))
     try:

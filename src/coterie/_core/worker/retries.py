@@ -42,11 +42,11 @@ def retry_policy(call: StepCall, *, undoes: bool) -> RetryPolicy:
 
 def is_final(owned: OwnedRun, kind: StepKind, error: BaseException) -> bool:
     """Return whether a retry would fail in the same way."""
-    if isinstance(error, Lost | RunSuspended | MustPark) or owned.is_declared(error):
+    if isinstance(error, (Lost, RunSuspended, MustPark)) or owned.is_declared(error):
         return True
     if kind._is_a_run:  # A child run has had its own retries.
         return True
-    if isinstance(error, RemoteError | Diverged):
+    if isinstance(error, (RemoteError, Diverged)):
         return False
     return isinstance(error, CoterieError) and not is_outage(error)
 

@@ -31,7 +31,7 @@ async def for_each[T](work: Callable[[str], Awaitable[T]], keys: Sequence[str]) 
     for key, outcome in zip(keys, outcomes, strict=True):
         if isinstance(outcome, CorruptData):
             _log.error("skipping %s, which cannot be read: %s", key, outcome)
-        if isinstance(outcome, CorruptData | Conflict | NotFound):
+        if isinstance(outcome, (CorruptData, Conflict, NotFound)):
             results.append(None)
         elif isinstance(outcome, BaseException):
             raise outcome

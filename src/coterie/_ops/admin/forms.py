@@ -7,7 +7,7 @@ import msgspec
 from msgspec import inspect as types
 
 from coterie._core.codec import Codec, fields_of
-from coterie._core.codec.descriptions import LISTS, described, is_model, portable_type
+from coterie._core.codec.descriptions import DICTS, LISTS, described, is_model, portable_type
 from coterie._core.codec.foreign import scalar_type
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.runs.ready_queues import EXTERNAL
@@ -145,7 +145,7 @@ def _is_object(info: types.Type) -> bool:
         return not info.array_like and info.tag is None
     if isinstance(info, types.CustomType):  # A pydantic model, unless it has a field without a description.
         return 0 < len(fields_of(info)) == len(getattr(info.cls, "model_fields", ()))
-    return isinstance(info, types.DataclassType | types.TypedDictType)
+    return isinstance(info, (types.DataclassType, types.TypedDictType))
 
 
 def _kind(info: types.Type) -> Kind:
@@ -153,7 +153,7 @@ def _kind(info: types.Type) -> Kind:
         return "choice"
     if isinstance(info, types.BoolType):
         return "boolean"
-    if isinstance(info, types.IntType | types.FloatType):
+    if isinstance(info, (types.IntType, types.FloatType)):
         return "number"
     if isinstance(info, types.CustomType) and not is_model(info.cls):  # Such as `Path` or `SecretStr`.
         standard = portable_type(info.cls) or scalar_type(info.cls) or str
@@ -178,6 +178,6 @@ def _type_name(info: types.Type) -> str:
         return "Literal"
     if isinstance(info, LISTS):
         return f"list[{_type_name(info.item_type)}]"
-    if isinstance(info, types.DictType):
+    if isinstance(info, DICTS):
         return f"dict[{_type_name(info.key_type)}, {_type_name(info.value_type)}]"
     return _NAMES.get(type(info), type(info).__name__.removesuffix("Type").lower())

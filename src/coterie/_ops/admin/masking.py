@@ -63,7 +63,7 @@ class Secrets:
             return MASK
         if (fields := _fields_in(value)) is not None:
             return self._plain_fields(fields)
-        if isinstance(value, list | tuple | set | frozenset | deque):
+        if isinstance(value, (list, tuple, set, frozenset, deque)):
             return [self._plain(each) for each in value]
         try:
             return msgspec.to_builtins(value, str_keys=True, enc_hook=encode_hook)
@@ -92,13 +92,13 @@ def refuse_mask(text: str) -> None:
 
 
 def _without(plain: object, secrets: Secrets) -> object:
-    if isinstance(plain, dict):
+    if isinstance(plain, Mapping):
         return {
             _without(name, secrets): MASK if name in secrets.fields else _without(each, secrets)
             for name, each in plain.items()
             if name != UNSET_KEY
         }
-    if isinstance(plain, list | tuple):
+    if isinstance(plain, (list, tuple)):
         return [_without(each, secrets) for each in plain]
     if not isinstance(plain, bool) and plain in secrets.values:
         return MASK
@@ -142,9 +142,9 @@ def holds_secret(info: msgspec.inspect.Type) -> bool:
 
 
 def _leaves(plain: object) -> Iterator[object]:
-    if isinstance(plain, dict):
+    if isinstance(plain, Mapping):
         plain = list(plain.values())
-    if isinstance(plain, list | tuple):
+    if isinstance(plain, (list, tuple)):
         for each in plain:
             yield from _leaves(each)
     elif plain and plain is not True:

@@ -233,7 +233,7 @@ class Endpoint:
 def _words(value: object) -> Iterator[str]:
     if isinstance(value, Mapping):
         yield from (f"{name}={each}" for name, each in value.items())
-    elif isinstance(value, tuple | list):
+    elif isinstance(value, (tuple, list)):
         yield from map(str, value)
     elif value is not None:
         yield str(value).removesuffix(".0") if isinstance(value, float) else str(value)

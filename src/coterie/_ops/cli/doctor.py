@@ -15,7 +15,7 @@ from coterie._core.cluster.node_requests import TIMEOUT_S
 from coterie._core.effects import OUTAGES
 from coterie._core.kernel.command_line import CommandLine
 from coterie._core.kernel.runtime import Runtime
-from coterie._core.no_effect import warn_of_old_name
+from coterie._core.no_effect import refuse_removed
 from coterie._core.ranges import check_known
 
 from ..doctor.checks import CHECKS, Finding
@@ -48,9 +48,10 @@ def diagnose(
         coterie doctor shop:app --ignore engine_without_sync
         coterie doctor shop:app --fail-on critical --json   # for a monitoring check
     """
-    ignore = tuple(map(_current_name, ignore))
     known = [*CHECKS, *(name for each in program.app._extensions for name in each.checks)]
     for name in ignore:
+        if name in {"actor_waiting", "handler_waiting"}:
+            refuse_removed(f"the check {name}", "--ignore long_wait")
         check_known(name, known, f"--ignore: there is no check {name!r}")
     try:
         found = program.run(_examine)
@@ -103,11 +104,3 @@ def _show(findings: list[Finding], nodes: int) -> None:
 def _wrapped(text: str) -> str:
     width = max(40, min(shutil.get_terminal_size((110, 0)).columns, 110)) - len(_MARGIN)
     return f"\n{_MARGIN}".join(textwrap.wrap(visible(text), width, break_on_hyphens=False))
-
-
-def _current_name(check: str) -> str:
-    """Return the check that has replaced one of release 0.4, or else `check` itself."""
-    if check not in {"handler_waiting", "actor_waiting"}:
-        return check
-    warn_of_old_name(check, "long_wait", "check")
-    return "long_wait"

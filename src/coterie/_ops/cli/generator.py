@@ -22,7 +22,7 @@ from dataclasses import dataclass
 from datetime import datetime
 from enum import Enum
 from pathlib import Path
-from types import NoneType, SimpleNamespace, UnionType
+from types import NoneType, SimpleNamespace
 from typing import Annotated, Any, Literal, Union, get_args, get_origin, get_type_hints
 
 import click
@@ -377,7 +377,7 @@ def _parameter(parameter: Parameter, metavar: str, help_: str) -> click.Paramete
 def _unwrapped(tp: Any) -> tuple[Any, list[object]]:
     """Strip `Annotated` and `| None` from a type. Return the bare type and the `Annotated` metadata."""
     notes: list[object] = []
-    while get_origin(tp) in {Annotated, Union, UnionType}:
+    while get_origin(tp) in {Annotated, Union}:
         tp, *more = (each for each in get_args(tp) if each is not NoneType)
         notes += more
     return tp, notes

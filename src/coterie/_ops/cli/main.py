@@ -161,6 +161,6 @@ def _file_error(error: Exception) -> CoterieError | None:
 def _exit_code(error: CoterieError) -> int:
     if isinstance(error, ProgramError):
         return 2 if error.outcome is Outcome.NOT_APPLIED else 1
-    refused = isinstance(error, InvalidConfiguration | InvalidArgument)
+    refused = isinstance(error, (InvalidConfiguration, InvalidArgument))
     # Check the outcome too: `TooLarge` can also refer to a reply, after the work was done.
     return 2 if refused and error.outcome is Outcome.NOT_APPLIED else 1

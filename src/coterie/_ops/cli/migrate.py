@@ -9,6 +9,7 @@ from coterie._core.ports.engine import mask_url
 
 from .generator import CliProgram, command
 from .output import echo
+lazy from ..migrations import migrate, pending_migrations, schema_script
 
 
 @command("migrate")
@@ -26,8 +27,6 @@ def migrate_command(program: CliProgram, *, check: bool = False, sql: bool = Fal
         coterie migrate examples/shop.py --check
         coterie migrate examples/shop.py
     """
-    from ..migrations import migrate, pending_migrations, schema_script
-
     app = program.app
     require_engine(app, program.config)
     echo(f"Engine: {mask_url(program.config.store or program.config.engine_url(app.name))}", err=True)

@@ -4,13 +4,9 @@ import { redraw } from "./dom.js";
 
 /** @typedef {Record<string, string | number | null | undefined>} Params */
 
-/** The views of release 0.4, to which alerts may link. @type {Record<string, string>} */
-const FORMER_NAMES = { workflows: "runs", overview: "health" };
-
 /** Return the name of the view, or an empty string for the first one. */
 export function currentView() {
-  const [name] = location.hash.slice(1).split("?");
-  return Object.hasOwn(FORMER_NAMES, name) ? FORMER_NAMES[name] : name;
+  return location.hash.slice(1).split("?")[0];
 }
 
 function params() {

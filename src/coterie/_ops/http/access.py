@@ -53,7 +53,7 @@ class Access:
             hosts = LOOPBACK_HOSTS
         self._hosts = None if hosts is None else frozenset(host.lower() for host in hosts)
         self._loopback_only = mounted and not config.secured
-        self._same_site_only = not config.token and not config.allow_cross_site
+        self._same_site_only = not config.token
         self._needs_token = bool(config.token)
         self._origins = frozenset(origin.encode() for origin in config.origins)
 

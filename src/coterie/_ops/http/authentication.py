@@ -3,7 +3,7 @@
 import ssl
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from coterie._core.effects.outcomes import withheld
 from coterie._core.errors import InvalidConfiguration, PermissionDenied
@@ -18,10 +18,7 @@ from .guard import RequestGuard
 from .login import SESSION, Login
 from .problems import HttpError
 from .request import cookie
-
-if TYPE_CHECKING:
-    from .oidc import Issuer
-
+lazy from .oidc import Issuer
 
 ANONYMOUS = Principal("anonymous", "")
 
@@ -37,13 +34,12 @@ class AuthenticatingAccess(Access):
         self._issuer: Issuer | None = None
         if config.oidc is not None:
             try:
-                from . import oidc
+                self._issuer = Issuer(config.oidc, runtime.ports.clock)
             except ModuleNotFoundError as error:
                 hint = "pip install 'coterie[security]'"
                 raise InvalidConfiguration(
                     f"[gateway.oidc] requires the package {error.name}", hint=hint
                 ) from None
-            self._issuer = oidc.Issuer(config.oidc, runtime.ports.clock)
         self._login = Login(runtime, config, self.audit) if config.login else None
         self._recheck_s = config.heartbeat_s
 

@@ -11,7 +11,6 @@ from typing import cast
 
 from coterie._core.concurrency.background import cancel_and_wait
 from coterie._core.errors import InvalidConfiguration
-from coterie._core.ports.tls import strict_tls
 from coterie._core.telemetry.repeats import LogRateLimiter
 
 from .config import GatewayConfig
@@ -54,7 +53,8 @@ class Https(asyncio.Protocol):
 
     def _load(self) -> ssl.SSLContext:
         config = self._config
-        context = strict_tls(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER))
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        context.verify_flags |= ssl.VERIFY_X509_STRICT  # As a default context has it.
         if self._alpn:
             context.set_alpn_protocols(self._alpn)
         try:

@@ -15,7 +15,6 @@ from joserfc.jwk import JWKRegistry, Key, KeySet, RSAKey
 from coterie._core.errors import Outcome, PermissionDenied, Unavailable
 from coterie._core.ports import Clock
 from coterie._core.ports.context import Principal
-from coterie._core.ports.tls import strict_tls
 
 from .config import OidcConfig, is_secure_url
 
@@ -55,7 +54,7 @@ class Issuer:
         self._fetched = self._next_fetch = -math.inf
         self._fetching = asyncio.Lock()
         self._metadata: dict[str, object] = {}
-        self._tls = strict_tls(ssl.create_default_context())
+        self._tls = ssl.create_default_context()
         self._verified: dict[bytes, tuple[Principal, float]] = {}
 
     async def authenticate(self, token: str) -> tuple[Principal, float]:

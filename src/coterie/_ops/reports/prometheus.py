@@ -6,12 +6,14 @@ prometheus_client is imported at the first scrape rather than at startup, becaus
 import math
 from collections.abc import Iterable, Iterator
 from itertools import accumulate
-from typing import TYPE_CHECKING
+
+lazy from prometheus_client import CollectorRegistry
+lazy from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
+lazy from prometheus_client.exposition import choose_encoder
+lazy from prometheus_client.metrics_core import Metric
+lazy from prometheus_client.utils import floatToGoString
 
 from coterie._core.telemetry.metrics import Distribution, Family
-
-if TYPE_CHECKING:
-    from prometheus_client.metrics_core import Metric
 
 
 def render(families: Iterable[Family], accept: str = "") -> tuple[bytes, str]:
@@ -19,9 +21,6 @@ def render(families: Iterable[Family], accept: str = "") -> tuple[bytes, str]:
 
     `accept` is the scraper's Accept header: OpenMetrics when it asks for it, else the classic text.
     """
-    from prometheus_client import CollectorRegistry
-    from prometheus_client.exposition import choose_encoder
-
     # Use a separate registry for each scrape, because the global registry belongs to the application.
     registry = CollectorRegistry(auto_describe=False)
     registry.register(_Collector(families))
@@ -44,8 +43,6 @@ class _Collector:
 
 
 def _metric(family: Family) -> Metric:
-    from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
-
     if family.kind == "histogram":
         histogram = HistogramMetricFamily(family.name, family.help, labels=family.labels)
         for sample in family.samples:
@@ -61,7 +58,5 @@ def _metric(family: Family) -> Metric:
 
 
 def _cumulative(distribution: Distribution) -> list[tuple[str, float]]:
-    from prometheus_client.utils import floatToGoString
-
     bounds = map(floatToGoString, (*distribution.bounds, math.inf))
     return list(zip(bounds, map(float, accumulate(distribution.counts)), strict=True))

@@ -118,7 +118,7 @@ class CassandraRows:
             return TooLarge(f"the key {key!r} has too many tombstones to be read", hint=_TOMBSTONE_HINT)
         # A member that has just started may not know the schema yet. Another may have applied the request.
         is_behind = "does not exist" in str(cause) or "doesn't exist" in str(cause)
-        is_refused = all(isinstance(e, AuthenticationFailed | RequestValidationException) for e in causes)
+        is_refused = all(isinstance(e, (AuthenticationFailed, RequestValidationException)) for e in causes)
         if is_refused and not is_behind:
             hint = "check the URL. Its login needs SELECT and MODIFY, and CREATE until the table exists"
             return InvalidConfiguration(

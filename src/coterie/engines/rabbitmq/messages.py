@@ -2,16 +2,13 @@
 
 import hashlib
 from datetime import datetime
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 from aiormq import spec
+lazy from pamqp.common import FieldTable
 
 from coterie.engines.api import QueueMessage, Record, as_bytes, as_text
-
-if TYPE_CHECKING:
-    from pamqp.common import FieldTable
-
 
 _PROPERTIES = {
     "content-type": "content_type",
@@ -69,7 +66,7 @@ def _text(value: object) -> str:
     """Return a value of a header as text: numbers, lists and tables as JSON."""
     if isinstance(value, str):
         return as_text(value.encode())
-    if isinstance(value, bytes | bytearray):
+    if isinstance(value, (bytes, bytearray)):
         return as_text(bytes(value))
     if isinstance(value, datetime):
         return value.isoformat()

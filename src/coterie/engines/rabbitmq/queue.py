@@ -4,13 +4,13 @@ import asyncio
 from collections import deque
 from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
-from typing import TYPE_CHECKING
 from urllib.parse import quote
 
 import aiormq
 from aiormq import exceptions
 from aiormq.abc import AbstractChannel, DeliveredMessage
 from aiormq.connection import TransportFactory
+lazy from yarl import URL
 
 from coterie._core.concurrency.background import wait_at_most
 from coterie._core.concurrency.forks import keep_transport_from_children
@@ -27,10 +27,6 @@ from coterie.errors import (
 
 from .config import RabbitConfig
 from .messages import incoming, outgoing, shortened
-
-if TYPE_CHECKING:
-    from yarl import URL
-
 
 _HEARTBEAT_S = 10
 _PROBE_S = 5.0
@@ -132,7 +128,7 @@ def _translated(error: BaseException, config: RabbitConfig, outcome: Outcome) ->
     text = str(error) or "no answer"
     if isinstance(error, exceptions.ChannelNotFoundEntity) and "NOT_FOUND - no " in text:
         return InvalidConfiguration(f"{where}: {text}", hint="its owner must declare it; Coterie does not")
-    if isinstance(error, exceptions.ProbableAuthenticationError | exceptions.ChannelAccessRefused):
+    if isinstance(error, (exceptions.ProbableAuthenticationError, exceptions.ChannelAccessRefused)):
         return PermissionDenied(f"{where}: {text}")
     if isinstance(error, exceptions.InvalidFrameError) and "Connection.OpenOk" in text:
         return PermissionDenied(f"{where}: the user cannot open the virtual host {config.virtual_host!r}")

@@ -38,7 +38,7 @@ def demoted(error: ResponseError) -> bool:
 def refusal(error: ResponseError, server: str) -> CoterieError:
     """Return the Coterie error for an error response of Redis."""
     text = str(error)
-    if isinstance(error, NoPermissionError | AuthenticationError) or text.startswith(_ACCESS_ERRORS):
+    if isinstance(error, (NoPermissionError, AuthenticationError)) or text.startswith(_ACCESS_ERRORS):
         return PermissionDenied(f"{server} rejected the request: {text}", hint=_ACL_HINT)
     if text.startswith("ACL failure in script"):
         # The engine probes its rights when it opens. If they are taken away later, a script may end halfway.
@@ -70,7 +70,7 @@ def refusal(error: ResponseError, server: str) -> CoterieError:
 
 def connection_error(error: BaseException, server: str) -> CoterieError:
     """Return the error to raise when no connection could be made."""
-    if isinstance(error, AuthenticationError | AuthenticationWrongNumberOfArgsError):
+    if isinstance(error, (AuthenticationError, AuthenticationWrongNumberOfArgsError)):
         return PermissionDenied(f"{server} rejected the login: {error}", hint="check the password in the URL")
     if isinstance(error, ResponseError):
         return refusal(error, server)

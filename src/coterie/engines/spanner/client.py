@@ -7,7 +7,7 @@ and send metrics to another address.
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Self
 
 import google.auth
 import grpc
@@ -15,6 +15,7 @@ import grpc.aio
 from google.api_core.grpc_helpers_async import create_channel
 from google.auth.exceptions import GoogleAuthError
 from google.cloud.spanner_v1 import types
+lazy from google.protobuf.message import Message
 
 from coterie.errors import (
     CoterieError,
@@ -27,10 +28,6 @@ from coterie.errors import (
 
 from ..records import ConditionFailed
 from .config import SpannerConfig
-
-if TYPE_CHECKING:
-    from google.protobuf.message import Message
-
 
 Row = list[str | None]
 """The cells of a row. Spanner sends integers, bytes and timestamps as text."""

@@ -20,11 +20,8 @@ _USUAL_RETRIES = range(2, 11)
 @contextmanager
 def matching_old_digests(records: Sequence[Record], attempt: int) -> Generator[None]:
     """Inside the `with` block, give an operation the digest that 0.4 has recorded for it, if there is one."""
-    token = DIGEST_CHOOSER.set(_OldDigests(records, attempt).choose if records else None)
-    try:
+    with DIGEST_CHOOSER.set(_OldDigests(records, attempt).choose if records else None):
         yield
-    finally:
-        DIGEST_CHOOSER.reset(token)
 
 
 class _OldDigests:

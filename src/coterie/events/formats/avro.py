@@ -5,9 +5,10 @@ from collections.abc import Mapping
 from datetime import date, datetime, time
 from decimal import Decimal
 from io import BytesIO
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import msgspec
+lazy from confluent_kafka.schema_registry import SchemaRegistryClient
 
 from coterie._core.codec.defaults import with_explicit_defaults
 from coterie._core.codec.values import Codec, encode_hook
@@ -17,10 +18,6 @@ from .base import Headers
 from .event_types import TypeNames
 from .registry import Schema, prefix_of, split_prefix
 from .schemas import SchemaFormat, check_kind, converted, import_extra
-
-if TYPE_CHECKING:
-    from confluent_kafka.schema_registry import SchemaRegistryClient
-
 
 _AVRO_TYPES = (bytes, bytearray, date, datetime, Decimal, time)
 """The types that fastavro converts by itself, according to the schema's logical types."""

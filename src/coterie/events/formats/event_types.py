@@ -1,9 +1,10 @@
 """`EventTypes`: maps the names that a format gives to types of events to the classes of a topic's type."""
 
 from collections.abc import Mapping
-from types import NoneType, UnionType
+from types import NoneType
 from typing import Any, Union, get_args, get_origin
 
+from coterie._core.codec.annotations import unaliased
 from coterie._core.codec.values import Codec, codec_for, type_name
 from coterie.errors import InvalidArgument, InvalidConfiguration
 
@@ -39,8 +40,8 @@ class EventTypes:
 
 
 def _check_classes(declared: Mapping[str, type], tp: object) -> None:
-    tp = getattr(tp, "__value__", tp)  # The alias that a `type` statement creates.
-    members = set(get_args(tp)) if get_origin(tp) in {Union, UnionType} else {tp}
+    tp = unaliased(tp)
+    members = set(get_args(tp)) if get_origin(tp) is Union else {tp}
     if not all(type(name) is str and name for name in declared):
         raise InvalidConfiguration(f"a format must map type names to classes, got {declared!r}")
     if members - {NoneType} != set(declared.values()):

@@ -3,7 +3,11 @@
 import re
 from base64 import b64decode, b64encode
 from collections.abc import Iterable, Iterator, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+lazy from confluent_kafka.schema_registry import SchemaRegistryClient
+lazy from google.protobuf.descriptor import FileDescriptor
+lazy from google.protobuf.descriptor_pb2 import DescriptorProto
 
 from coterie._core.codec.values import Codec
 from coterie.errors import InvalidArgument, InvalidConfiguration
@@ -11,12 +15,6 @@ from coterie.errors import InvalidArgument, InvalidConfiguration
 from .base import Headers
 from .registry import Reference, Schema, prefix_of, split_prefix
 from .schemas import SchemaFormat, check_kind, converted, import_extra
-
-if TYPE_CHECKING:
-    from confluent_kafka.schema_registry import SchemaRegistryClient
-    from google.protobuf.descriptor import FileDescriptor
-    from google.protobuf.descriptor_pb2 import DescriptorProto
-
 
 _Indexes = tuple[int, ...]
 """Locates a message type in its `.proto` file: its position at each level of nesting."""

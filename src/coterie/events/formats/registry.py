@@ -9,21 +9,19 @@ import ssl
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
-from typing import TYPE_CHECKING, Any, Literal
+from typing import Any, Literal
 from urllib.parse import unquote, urlsplit
 from uuid import UUID
 
 import msgspec
+lazy from confluent_kafka import schema_registry
+lazy from confluent_kafka.schema_registry import SchemaRegistryClient, SchemaRegistryError
 
 from coterie._core.ports.engine import mask_url
 from coterie.engines.api.external import as_bytes
 from coterie.errors import CoterieError, InvalidArgument, InvalidConfiguration, Outcome, Unavailable
 
 from .base import Headers, SchemaPending
-
-if TYPE_CHECKING:
-    from confluent_kafka.schema_registry import SchemaRegistryClient, SchemaRegistryError
-
 
 _ID_HEADER = "__value_schema_id"
 _TIMEOUT_S = 5.0
@@ -145,8 +143,6 @@ class Registry:
     @contextmanager
     def _request(self, action: str) -> Iterator[SchemaRegistryClient]:
         """Yield a client, and translate its errors. They are not chained, as they may quote credentials."""
-        from confluent_kafka.schema_registry import SchemaRegistryError
-
         failure = f"cannot {action}: {self._name}"
         try:
             with self._open() as client:
@@ -159,8 +155,6 @@ class Registry:
 
     def _open(self) -> AbstractContextManager[SchemaRegistryClient]:
         """Return the application's client, or else one for a single request: a format is never closed."""
-        from confluent_kafka.schema_registry import SchemaRegistryClient
-
         if not isinstance(self._registry, str):
             return nullcontext(self._registry)
         return closing(SchemaRegistryClient(_settings(self._registry)))
@@ -175,8 +169,6 @@ def _check_url(url: str, name: str) -> None:
 
 
 def _check_client(client: object) -> None:
-    from confluent_kafka.schema_registry import SchemaRegistryClient
-
     if not isinstance(client, SchemaRegistryClient):
         raise InvalidConfiguration(
             f"registry must be a URL or a SchemaRegistryClient, got {type(client).__name__}",
@@ -208,8 +200,6 @@ def _settings(url: str) -> dict[str, object]:
 
 
 def _for_client(schema: Schema) -> object:
-    from confluent_kafka import schema_registry
-
     return schema_registry.Schema.from_dict(msgspec.to_builtins(schema))
 
 
@@ -226,7 +216,7 @@ def _reason(error: BaseException) -> str:
     """Return the network or import error behind `error`, or only its type: its text may quote a token."""
     cause: BaseException | None = error
     while cause is not None:
-        if isinstance(cause, OSError | ImportError):
+        if isinstance(cause, (OSError, ImportError)):
             return str(cause)
         cause = cause.__cause__ or cause.__context__
     return type(error).__name__

@@ -6,9 +6,10 @@ from abc import abstractmethod
 from contextlib import suppress
 from functools import partial
 from types import ModuleType
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Self
 
 import msgspec
+lazy from confluent_kafka.schema_registry import SchemaRegistryClient
 
 from coterie._core.codec.descriptions import decodable
 from coterie._core.codec.values import Codec, received_hook, type_name
@@ -17,9 +18,6 @@ from coterie.errors import InvalidArgument, InvalidConfiguration
 from .base import TypedFormat, when_ready
 from .event_types import EventTypes, TypeNames
 from .registry import Registry, Schema
-
-if TYPE_CHECKING:
-    from confluent_kafka.schema_registry import SchemaRegistryClient
 
 
 class SchemaFormat(TypedFormat):

@@ -512,7 +512,7 @@ class ViewCoordinator:
                 with self._runtime.operations.begin("fire", self._view.name):
                     return await Transactional(transaction)(*arguments)
         except BaseException as error:
-            if is_cancelled() or isinstance(error, GeneratorExit | KeyboardInterrupt):
+            if is_cancelled() or isinstance(error, (GeneratorExit, KeyboardInterrupt)):
                 raise
             return error
 

@@ -9,6 +9,7 @@ from contextlib import asynccontextmanager, suppress
 from typing import Annotated
 
 import msgspec
+lazy import aiohttp
 
 from coterie._core.effects.stalls import mark_waiting_on
 from coterie._core.ports.context import current
@@ -68,8 +69,6 @@ class EthereumRpc:
 
         Raises `InvalidConfiguration` if the URL leads to the wrong chain, but tolerates an outage.
         """
-        import aiohttp
-
         timeout = aiohttp.ClientTimeout(total=_TIMEOUT_S, connect=_CONNECT_S)
         async with aiohttp.ClientSession(timeout=timeout) as http:
             current().bindings[aiohttp.ClientSession, self] = http
@@ -107,8 +106,6 @@ class EthereumRpc:
         self._is_checked = True
 
     async def _post[T](self, result: type[T], method: str, parameters: tuple[object, ...]) -> T:
-        import aiohttp
-
         http: aiohttp.ClientSession = current().bindings[aiohttp.ClientSession, self]
         request = {"jsonrpc": "2.0", "id": 1, "method": method, "params": parameters}
         body = bytearray()

@@ -13,10 +13,12 @@ import sys
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import lru_cache
-from typing import TYPE_CHECKING, NamedTuple, cast
+from typing import NamedTuple, cast
 
 import msgspec
 from msgspec.structs import replace
+lazy from eth_account.signers.local import LocalAccount
+lazy from eth_utils.address import is_checksum_address, is_checksum_formatted_address, to_checksum_address
 
 from coterie import App, Durability, StrongMap, Transaction, Workflow, step
 from coterie._core.concurrency.threads import run_in_own_thread
@@ -29,10 +31,6 @@ from coterie.errors import Conflict, InvalidArgument, InvalidConfiguration, NotF
 
 from ..keys import KeyReader
 from .rpc import ADDRESS, EthereumRpc, Quantity, RpcRefused
-
-if TYPE_CHECKING:
-    from eth_account.signers.local import LocalAccount
-
 
 _log = logging.getLogger("coterie.ethereum")
 
@@ -180,8 +178,6 @@ class Sender:
 
         Returns the unsigned transaction with the lowest possible nonce, and the key of the current run.
         """
-        from eth_utils.address import is_checksum_address, is_checksum_formatted_address
-
         account = (await self.account()).address
         if is_checksum_formatted_address(call.to) and not is_checksum_address(call.to):
             raise Rejected(f"{call.to} has an invalid checksum (EIP-55): check it for a typing error")
@@ -221,8 +217,6 @@ class Sender:
         return fee, min(tip, fee)
 
     async def _sign(self, order: _Order, earlier: Sequence[_Signed]) -> _Signed:
-        from eth_utils.address import to_checksum_address
-
         fee, tip = await self._offer(earlier)
         call = order.call
         signed = (await self.account(order.account)).sign_transaction(

@@ -59,7 +59,7 @@ class Failover:
             # node that rejects our key or certificate, may well be alive.
             cause = error.__cause__
             if isinstance(cause, OSError):
-                return isinstance(cause, ConnectionError | FileNotFoundError)
+                return isinstance(cause, (ConnectionError, FileNotFoundError))
             return not isinstance(cause, PermissionDenied)
         except TimeoutError:
             return False

@@ -237,8 +237,7 @@ class TcpChannel:
     async def request(
         self, target: str, body: bytes, *, timeout_s: float, metadata: Metadata | None = None
     ) -> bytes:
-        # This is the hot path. Callable attributes that are not methods are called through local variables,
-        # for which CPython 3.11 has a fast path.
+        # This is the hot path. Callable attributes that are not methods are quicker through local variables.
         size = len(body)
         time = self._time
         create_future = self._create_future

@@ -201,8 +201,7 @@ class AcceptedConnection(TcpConnection):
         if not isinstance(message, ReceivedRequest):
             self._handle_other(message)
             return
-        # This is the hot path. Callable attributes that are not methods are called through local variables,
-        # for which CPython 3.11 has a fast path.
+        # This is the hot path. Callable attributes that are not methods are quicker through local variables.
         id_ = message.id
         served = self.served
         time = self._time
@@ -336,9 +335,9 @@ class AcceptedConnection(TcpConnection):
         self.send(brief(failure) if self._overfull else failure)
 
     def unsent(self, message: object, error: Exception) -> None:
-        if isinstance(message, ErrorReply | Refusal):
+        if isinstance(message, (ErrorReply, Refusal)):
             self.send(brief(message))
-        elif isinstance(message, CallReply | StreamItem):
+        elif isinstance(message, (CallReply, StreamItem)):
             self.fail(message.id, error)
 
     async def _send_stream(self, id_: int, stream: AsyncGenerator[bytes], served: ServedCall) -> None:

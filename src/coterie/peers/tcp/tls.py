@@ -125,7 +125,7 @@ class TlsStream:
         """Raise `PermissionDenied` if the peer is no longer trusted. `now` is the loop's time."""
         if self.peer is not None:
             self.credentials.check(self.peer)
-        # Python before 3.13 does not say which root a peer's chain ended in, so all peers must reconnect.
+        # A connection does not record which root its peer's chain ended in, so all peers must reconnect.
         if not self.contexts.roots.keys() <= self.credentials.contexts().roots.keys():
             self._trusted_until = min(self._trusted_until, now + _REVERIFY_S)
             if now >= self._trusted_until:

@@ -17,6 +17,8 @@ from coterie._core.errors import InvalidConfiguration, PermissionDenied
 from coterie._core.ports import Clock, Entropy
 from coterie._core.ports.tls import Certificate, Contexts
 
+lazy from .certificates import Key, Root, parse_der, parse_pem, roots_of
+
 _KUBERNETES_FILES = "tls.crt", "tls.key", "ca.crt"
 _SPIFFE_FILES = "svid.pem", "svid_key.pem", "svid_bundle.pem"
 _NODE = re.compile(r"(spiffe://[^/]+/app/[^/]+/node/)[^/]+")
@@ -64,8 +66,6 @@ class NodeCredentials:
         raise NotImplementedError
 
     def parse(self, der: bytes) -> Certificate:
-        from .certificates import parse_der
-
         try:
             return parse_der(der)
         except ValueError as error:
@@ -102,8 +102,6 @@ class NodeCredentials:
             watcher()
 
     def _build(self, chain: bytes, key: bytes, roots: bytes) -> Contexts:
-        from .certificates import parse_pem, roots_of
-
         certificate = parse_pem(chain)
         trusted = roots_of(roots)
         server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -136,8 +134,6 @@ class KeyCredentials(NodeCredentials):
         self._entropy = entropy
 
     def _load(self) -> Contexts:
-        from .certificates import Key, Root
-
         roots = [Root.derive(each) for each in self.keys]
         root = roots[0]
         key = Key(self._entropy.secret(32))
@@ -156,8 +152,6 @@ class FileCredentials(NodeCredentials):
     current: Contexts | None
 
     def __init__(self, directory: Path, *, members: Sequence[str] = (), clock: Clock) -> None:
-        from .certificates import parse_pem
-
         self.directory = directory
         with self._as_configuration_error():
             self.chain, self._key, self.roots = self._read()

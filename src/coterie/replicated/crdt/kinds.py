@@ -56,7 +56,7 @@ class Mergeable(Portable):  # noqa: PLW1641 - drafts change, so values are not h
         def __class_getitem__(cls, element):
             if not getattr(cls, "__parameters__", ()) or isinstance(element, tuple):
                 raise InvalidConfiguration(f"too many type arguments for {cls.__name__}")
-            if isinstance(element, TypeVar | str) or not cls._tag:
+            if isinstance(element, (TypeVar, str)) or not cls._tag:
                 return GenericAlias(cls, element)
             return _specialized(cls, element)
 
@@ -355,7 +355,7 @@ def _refuse_lost_changes(kind: Kind[Any], draft: CrdtDraft, result: object) -> N
             )
     # Lambdas return values by accident, as in `(r.a.add(), r.b.add())` and `"a" in s and s.remove("a")`.
     single = kind.cls._tag in {paths.REGISTER, paths.MULTI_VALUE}
-    results = result if isinstance(result, tuple | list) and not single else [result]
+    results = result if isinstance(result, (tuple, list)) and not single else [result]
     holds_bool = kind.cls._tag == paths.FLAG or kind.codec.type is bool
     if not draft.edits(b"") and not all(
         each is None or _is_part_of(each, draft) or (isinstance(each, bool) and not holds_bool)

@@ -142,7 +142,7 @@ class _Set[E](Mergeable, Set[E]):  # noqa: PLW1641 - not hashable
         return frozenset(elements)  # The result of `|`, `&`, `-` and `^`.
 
     def _assign(self, plain: object) -> None:
-        if not isinstance(plain, Iterable) or isinstance(plain, str | bytes | Mapping):
+        if not isinstance(plain, Iterable) or isinstance(plain, (str, bytes, Mapping)):
             raise InvalidArgument(
                 f"{self._kind.name} requires a set or list of elements, got {type(plain).__name__}"
             )
@@ -167,7 +167,7 @@ class _Set[E](Mergeable, Set[E]):  # noqa: PLW1641 - not hashable
 
 def _longest_scalar(plain: object) -> bytes:
     """Return the encoding of the longest string or integer among the values within plain data."""
-    if isinstance(plain, dict | list):
+    if isinstance(plain, (dict, list)):
         inside = plain.values() if isinstance(plain, dict) else plain
         return max(map(_longest_scalar, inside), key=len, default=b"")
     return ENCODER.encode(plain) if type(plain) in _SCALARS else b""

@@ -5,7 +5,7 @@ from typing import Any
 import msgspec
 from msgspec import inspect
 
-from coterie._core.codec.descriptions import LISTS, fields_of
+from coterie._core.codec.descriptions import DICTS, LISTS, fields_of
 
 from .kinds import Kind
 
@@ -50,7 +50,7 @@ def _of_element(info: inspect.Type, above: tuple[int, ...], *, required: bool = 
         forms = tuple(sorted({form for each in choices for form in each.forms}))
         nested = [each.inside for each in choices if each.inside]
         return Shape(forms, required, nested[0] if len(nested) == 1 else {})
-    if isinstance(info, inspect.EnumType | inspect.LiteralType):
+    if isinstance(info, (inspect.EnumType, inspect.LiteralType)):
         values = info.values if isinstance(info, inspect.LiteralType) else [each.value for each in info.cls]
         return Shape(tuple(sorted({_form(value) for value in values})), required)
     fields = fields_of(info)
@@ -59,7 +59,7 @@ def _of_element(info: inspect.Type, above: tuple[int, ...], *, required: bool = 
         return Shape(("object",), required, inside)
     if isinstance(info, LISTS):
         return Shape(("list",), required, {"[]": _of_element(info.item_type, above)})
-    if isinstance(info, inspect.DictType):
+    if isinstance(info, DICTS):
         return Shape(("dict",), required, {"[]": _of_element(info.value_type, above)})
     items = enumerate(getattr(info, "item_types", ()))
     return Shape(

@@ -72,7 +72,7 @@ class OfflineStart:
         await wait_at_most(self._tried, _WAIT_S)
         if self.opened is not None:
             return self.opened
-        if not isinstance(self.failure, Unavailable | DeadlineExceeded):
+        if not isinstance(self.failure, (Unavailable, DeadlineExceeded)):
             raise self.failure
         _log.warning("starting without the engine: only eventual and causal maps work until it responds")
         log = None if saved.log is None else cast("Log", _LazyPort(self, "log", saved.log))

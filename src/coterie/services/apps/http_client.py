@@ -87,7 +87,7 @@ class HttpClient:
 
     def _translated(self, error: OSError | aiohttp.ClientError) -> Exception:
         """Return the error that a `Transport` raises for an error of aiohttp or of the network."""
-        if isinstance(error, aiohttp.ClientConnectorError | aiohttp.ConnectionTimeoutError):
+        if isinstance(error, (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError)):
             return self._not_connected(error)
         if isinstance(error, TimeoutError):
             return TimeoutError()

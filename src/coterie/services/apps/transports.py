@@ -10,6 +10,7 @@ from coterie.errors import InvalidConfiguration
 from ..settings import ServiceSettings
 from .providers import Provider, TokenSource, forget_origin
 from .transport import Transport
+lazy from .http_client import HttpClient
 
 
 class Transports:
@@ -40,8 +41,6 @@ class Transports:
         return self._opened[provider]
 
     def _open(self, provider: Provider) -> Transport:
-        from .http_client import HttpClient  # aiohttp takes long to load.
-
         runtime = self._runtime
         if not runtime.ports.is_for_tests:
             settings = provider.resolve(runtime.config.of(ServiceSettings).apps, os.environ)

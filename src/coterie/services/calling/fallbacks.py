@@ -112,7 +112,7 @@ def last_good[**P, R](
 
 def has_fallback(method: object) -> bool:
     """Return whether `method` was returned by `fallback` or `last_good`."""
-    return isinstance(getattr(method, "__self__", None), _MethodFallback | _FunctionFallback)
+    return isinstance(getattr(method, "__self__", None), (_MethodFallback, _FunctionFallback))
 
 
 class Fallbacks:
@@ -326,7 +326,7 @@ async def _try_call[R](
 
 def _declared(method: object) -> _MethodFallback | _FunctionFallback:
     owner = getattr(method, "__self__", None)
-    if isinstance(owner, _MethodFallback | _FunctionFallback):
+    if isinstance(owner, (_MethodFallback, _FunctionFallback)):
         return owner
     if isinstance(method, FunctionType) and method in GUARDED:
         clock = SystemClock()

@@ -65,7 +65,7 @@ class _ProviderIntent(Intent):
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(_Reply).decode
 
-_END = object()
+_END = sentinel("_END")
 
 
 async def call_in_scope(
@@ -303,7 +303,7 @@ async def _record_error(
 ) -> None:
     """Journal a call's error as its reply. Outages are not journaled, so that the call is sent again."""
     is_declared = binding.errors.find(error) is not None
-    if not is_declared and isinstance(error, Diverged | Parked):
+    if not is_declared and isinstance(error, (Diverged, Parked)):
         step.execution.stop(error)
     elif is_declared or not is_outage(error):
         sent = binding.errors.to_failure(error)

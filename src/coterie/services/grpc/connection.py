@@ -226,7 +226,7 @@ class GrpcConnection(AcceptedClient):
                 stream.is_complete = True
             elif isinstance(event, events.StreamReset):
                 task.cancel()
-        elif not number and isinstance(event, events.WindowUpdated | events.RemoteSettingsChanged):
+        elif not number and isinstance(event, (events.WindowUpdated, events.RemoteSettingsChanged)):
             self.h2.encoder.header_table_size = min(self.h2.encoder.header_table_size, _TABLE_BYTES)
             for stream, _ in self._calls.values():
                 stream.changed.set()

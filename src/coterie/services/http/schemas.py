@@ -7,6 +7,7 @@ from contextlib import suppress
 from typing import Any
 
 import msgspec
+lazy from pydantic.json_schema import GenerateJsonSchema, models_json_schema
 
 from coterie._core.codec.descriptions import TYPE_KEY, Choice, decodable, parts, portable_type
 from coterie._core.codec.foreign import scalar_type
@@ -83,7 +84,6 @@ def _lift_models(models: Mapping[str, Any], components: dict[str, Schema]) -> di
     if not models:
         return {}
     modes: list[Any] = [(cls, "validation") for cls in models.values()]
-    from pydantic.json_schema import GenerateJsonSchema, models_json_schema
 
     class Exact(GenerateJsonSchema):
         def decimal_schema(self, schema: object) -> Schema:

@@ -125,7 +125,8 @@ class _Messages[A, R]:
 
     async def update(self, id: str, value: A) -> R:  # noqa: A002
         """Send a run this update, and wait for its answer; with an `Idempotency-Key`, only once."""
-        return await self._workflow.handle(id).update(self._declared, value, id=_id_of_request())
+        answer: R = await self._workflow.handle(id).update(self._declared, value, id=_id_of_request())
+        return answer
 
     async def query(self, id: str) -> A | None:  # noqa: A002
         """Return a run's latest answer to this query, or null."""

@@ -33,7 +33,7 @@ def is_network_error(error: BaseException | None) -> bool:
     for _ in range(_MAX_CAUSES):
         if error is None or isinstance(error, CoterieError):
             return False
-        if isinstance(error, ConnectionError | TimeoutError | socket.gaierror):
+        if isinstance(error, (ConnectionError, TimeoutError, socket.gaierror)):
             return True
         if _response_of(error).status in _RETRYABLE_STATUSES:
             return True

@@ -31,12 +31,8 @@ async def traced_call[T](
 ) -> T:
     """Make a call within a span."""
     span, inner = _client_span(method, here, local=local)
-    token = CURRENT.set(inner)
-    try:
-        with span:
-            return await call(inner)
-    finally:
-        CURRENT.reset(token)
+    with CURRENT.set(inner), span:
+        return await call(inner)
 
 
 def traced_stream[T](

@@ -22,9 +22,9 @@ from coterie._ops.cli.output import echo, print_json, print_table
 from coterie._ops.cli.sources import folder_of
 from coterie.errors import InvalidArgument
 
-from ..review import review
-from ..review.compatibility import Compatibility, DeclarationChange, compare
-from .check_report import print_review
+lazy from ..review import review
+lazy from ..review.compatibility import Compatibility, DeclarationChange, compare
+lazy from .check_report import print_review
 
 __all__ = ["command", "old_program"]
 
@@ -111,9 +111,7 @@ def _checked_out(within: Path, against: str) -> Generator[tuple[Path, Path]]:
     with tempfile.TemporaryDirectory(prefix="coterie-") as old:
         archive = _git(Path(folder), "archive", "--format=tar", revision)
         with tarfile.open(fileobj=io.BytesIO(archive)) as files:
-            # The filter exists since Python 3.11.4.
-            files.extraction_filter = getattr(tarfile, "data_filter", None)
-            files.extractall(old)  # noqa: S202 - it has the filter
+            files.extractall(old, filter="data")
         yield Path(folder).resolve(), Path(old)
 
 
@@ -206,7 +204,7 @@ def _is_below(root: Path, module: ModuleType) -> bool:
 def _uses_django(module: ModuleType) -> bool:
     """Return whether a module has imported a part of Django. This does not evaluate lazy objects."""
     for value in list(getattr(module, "__dict__", {}).values()):
-        owner = value if issubclass(type(value), type | FunctionType) else type(value)
+        owner = value if issubclass(type(value), (type, FunctionType)) else type(value)
         origin = value.__name__ if type(value) is ModuleType else getattr(owner, "__module__", "")
         if str(origin).partition(".")[0] == "django":
             return True

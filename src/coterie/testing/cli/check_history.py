@@ -10,8 +10,8 @@ from coterie._ops.cli.options import CommandWithExamples, as_json, epilog
 from coterie._ops.cli.output import console, print_json, print_table
 from coterie.errors import InvalidArgument
 
-from ..history import MODELS, History, Interval, Verdict, check, decode_history, read_history
-from ..history.operations import show
+lazy from ..history import MODELS, History, Interval, Verdict, check, decode_history, read_history
+lazy from ..history.operations import show
 
 __all__ = ["command"]
 

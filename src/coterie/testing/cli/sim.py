@@ -17,15 +17,15 @@ from coterie._ops.cli.generator import Terminal, comma_separated
 from coterie._ops.cli.options import as_json, load
 from coterie.errors import InvalidArgument
 
-from ..simulation import Edits
-from ..simulation.host import django_project
-from ..simulation.program import Campaign, Trial, importable
-from ..simulation.program.faults.aimed import FAULTS
-from ..simulation.program.stage import plugins_for, trials_of
-from ..simulation.standin import Weakness
-from ..simulation.universes.forks import run_sealed
-from .check import old_program
-from .sim_report import JsonReport, Report, TextReport
+lazy from ..simulation import Edits
+lazy from ..simulation.host import django_project
+lazy from ..simulation.program import Campaign, Trial, importable
+lazy from ..simulation.program.faults.aimed import FAULTS
+lazy from ..simulation.program.stage import plugins_for, trials_of
+lazy from ..simulation.standin import Weakness
+lazy from ..simulation.universes.forks import run_sealed
+lazy from .check import old_program
+lazy from .sim_report import JsonReport, Report, TextReport
 
 __all__ = ["command"]
 

@@ -18,7 +18,7 @@ from coterie._ops.cli.options import as_json, engine_options
 from coterie._ops.cli.output import echo, print_json, print_line, visible
 from coterie.errors import InvalidArgument
 
-from ..replays import RecordedRuns, read_runs, record_run, replay_run
+lazy from ..replays import RecordedRuns, read_runs, record_run, replay_run
 
 __all__ = ["export", "replay"]
 

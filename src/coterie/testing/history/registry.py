@@ -3,7 +3,6 @@
 import inspect
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
-from types import MappingProxyType
 from typing import Any
 
 from coterie.errors import InvalidArgument
@@ -106,7 +105,7 @@ _ALL = (
     ),
 )
 
-MODELS: Mapping[str, Model] = MappingProxyType({model.name: model for model in _ALL})
+MODELS: Mapping[str, Model] = frozendict({model.name: model for model in _ALL})
 """All the models by name."""
 
 

@@ -17,6 +17,8 @@ Start reading at `search`. Decisions 100 and 108 explain the design.
 
 from collections.abc import Callable
 
+lazy from .functions import find_harmful_races
+
 __all__ = ["race"]
 
 
@@ -38,7 +40,6 @@ def race(first: Callable[[], object], second: Callable[[], object] | None = None
             test.
     """
     __tracebackhide__ = True
-    from .functions import find_harmful_races
 
     report = find_harmful_races(first, second or first)
     if report:

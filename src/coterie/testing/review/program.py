@@ -292,7 +292,7 @@ class ReviewedProgram:
         if kind == "step":
             timeout_s = use.option("timeout_s")
             part.is_repeatable = use.option("repeatable") is True
-            part.timeout_s = timeout_s if isinstance(timeout_s, int | float) else None
+            part.timeout_s = timeout_s if isinstance(timeout_s, (int, float)) else None
         self.parts.append(part)
         first = self._record_call(part, use.code, use.call, function, None)
         if first.target is None:

@@ -70,7 +70,7 @@ def _may_be_handled(use: Use) -> bool:
         is_async = isinstance(each.code.node, ast.AsyncFunctionDef)
         if is_async and not isinstance(each.around[0], ast.Await):  # Another task may await it.
             return True
-        if any(isinstance(node, ast.Try | ast.TryStar) and node.handlers for node in each.around):
+        if any(isinstance(node, (ast.Try, ast.TryStar)) and node.handlers for node in each.around):
             return True
         if any(_within(each, suppress)):
             return True
@@ -110,7 +110,7 @@ def _deadlines(program: ReviewedProgram) -> DesignAnswer | None:
         # Shortening the default timeout is the purpose of `deadline`, so that is not reported.
         if not callee.has_default_timeout:
             limits += [up.code.value_of(each) for up in use.chain() for each in _within(up, deadline)]
-        outer_s = min((each for each in limits if isinstance(each, int | float)), default=math.inf)
+        outer_s = min((each for each in limits if isinstance(each, (int, float))), default=math.inf)
         if callee.timeout_s and callee.timeout_s > outer_s:
             given = f"{callee.method.target} {callee.timeout_s:g} s"
             cut.append(f"{part} has {outer_s:g} s, and gives {given} ({use.place})")

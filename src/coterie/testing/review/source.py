@@ -89,7 +89,7 @@ class Code:
     def assigned(self, target: ast.AST) -> ast.expr | None:
         """Return the right side of the simple assignment that has this target."""
         parent = self.nodes[target][0]
-        if isinstance(parent, ast.Assign | ast.AnnAssign | ast.NamedExpr):
+        if isinstance(parent, (ast.Assign, ast.AnnAssign, ast.NamedExpr)):
             return parent.value
         return None
 
@@ -227,7 +227,7 @@ def library_of(value: object) -> str:
     if isinstance(value, partial):
         return library_of(value.func)
     owner = getattr(value, "__self__", None) if inspect.isroutine(value) else None
-    value = function_of(value) if owner is None or isinstance(owner, SelfPlaceholder | ModuleType) else owner
+    value = function_of(value) if owner is None or isinstance(owner, (SelfPlaceholder, ModuleType)) else owner
     named = value if inspect.isroutine(value) or isinstance(value, type) else type(value)
     return str(getattr(named, "__module__", "")).partition(".")[0]
 
@@ -237,7 +237,7 @@ def is_ours(value: object, *names: str) -> bool:
 
     This recognises the names of an extension without importing it.
     """
-    is_named = isinstance(value, FunctionType | MethodType | type)
+    is_named = isinstance(value, (FunctionType, MethodType, type))
     return is_named and library_of(value) == "coterie" and getattr(value, "__qualname__", "") in names
 
 
@@ -272,7 +272,7 @@ def _functions(tree: ast.Module) -> dict[tuple[int, str], list[_Function]]:
     for node in ast.walk(tree):
         if isinstance(node, ast.Lambda):
             found[node.lineno, "<lambda>"].append(node)
-        elif isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
+        elif isinstance(node, (ast.FunctionDef, ast.AsyncFunctionDef)):
             found[min(each.lineno for each in (node, *node.decorator_list)), node.name].append(node)
     return found
 
@@ -281,7 +281,7 @@ def _walk(node: ast.AST, around: tuple[ast.AST, ...]) -> Iterator[tuple[ast.AST,
     for child in ast.iter_child_nodes(node):
         if child not in getattr(node, "decorator_list", ()):
             yield child, (node, *around)
-            if not isinstance(child, _Function | ast.ClassDef):
+            if not isinstance(child, (_Function, ast.ClassDef)):
                 yield from _walk(child, (node, *around))
 
 
@@ -291,7 +291,7 @@ def _attribute(owner: object, name: str) -> object:
     if owner is None or owner is _COTERIE_VALUE or (name == "sync" and library_of(owner) == "coterie"):
         return owner
     found = inspect.getattr_static(owner, name, None)
-    if issubclass(type(found), FunctionType | classmethod | staticmethod | ClassMethodDescriptorType):
+    if issubclass(type(found), (FunctionType, classmethod, staticmethod, ClassMethodDescriptorType)):
         return getattr(owner, name)
     if inspect.ismethoddescriptor(_unless_proxy(found)) and not isinstance(found, partial):
         if library_of(type(found)) == "builtins":

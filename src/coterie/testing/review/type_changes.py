@@ -6,6 +6,7 @@ from typing import Any
 from msgspec import inspect
 
 from coterie._core.codec import field_finder, fields_of, type_name
+from coterie._core.codec.descriptions import DICTS
 from coterie._core.codec.foreign import scalar_type
 
 _TEXT = (inspect.StrType, inspect.DateTimeType, inspect.DateType, inspect.TimeType, inspect.UUIDType)
@@ -92,7 +93,7 @@ def _element_types(
     """Pair up the element types of two container types. Return None if they are of different kinds."""
     if isinstance(reader, inspect.CollectionType) and isinstance(writer, inspect.CollectionType):
         return [(reader.item_type, writer.item_type)]
-    if isinstance(reader, inspect.DictType) and isinstance(writer, inspect.DictType):
+    if isinstance(reader, DICTS) and isinstance(writer, DICTS):
         return [(reader.key_type, writer.key_type), (reader.value_type, writer.value_type)]
     if isinstance(reader, inspect.TupleType) and isinstance(writer, inspect.TupleType):
         same = len(reader.item_types) == len(writer.item_types)

@@ -36,7 +36,7 @@ def _remember(config: pytest.Config, test: str, seed: int, failed: bool) -> None
 def pytest_runtest_call(item: pytest.Item) -> Generator[None, object, object]:
     """Pass pytest's command-line options to `@universe` tests."""
     config = item.config
-    token = OPTIONS.set(
+    with OPTIONS.set(
         PytestOptions(
             test=item.nodeid,
             universes=config.getoption("universes"),
@@ -45,11 +45,8 @@ def pytest_runtest_call(item: pytest.Item) -> Generator[None, object, object]:
             failed=tuple(_failed_seeds(config).get(item.nodeid, ())),
             remember=partial(_remember, config, item.nodeid),
         )
-    )
-    try:
+    ):
         return (yield)
-    finally:
-        OPTIONS.reset(token)
 
 
 @pytest.hookimpl(wrapper=True)

@@ -1,7 +1,7 @@
 """The trace of a simulation: a rolling 64-bit hash of all events, and optionally the events themselves.
 
 Two runs of one seed must have the same hash. It mixes integers and floats with the hash of tuples
-(xxHash with a fixed seed since CPython 3.8), which does not depend on PYTHONHASHSEED, and costs a
+(xxHash with a fixed seed), which does not depend on PYTHONHASHSEED, and costs a
 tenth of a microsecond an event; text goes in by its CRC.
 """
 

@@ -20,7 +20,6 @@ import httpx
 import pytest
 import sqlalchemy as sa
 from core.sql.commit_faults import FAULTS, Fault, Nodes
-from requirements import python
 from virtual import until
 
 pytestmark = pytest.mark.ci
@@ -28,31 +27,21 @@ pytestmark = pytest.mark.ci
 ROOT = Path(__file__).parents[4]
 SHOP, PROBE = ROOT / "examples" / "django_shop", Path(__file__).with_name("django_project")
 MANAGE = str(SHOP / "manage.py")
-WITH_DJANGO_6 = "3.15"
-"""A version of Python for which scripts/install.sh installs Django 6."""
 
 POSTGRES = pytest.param("postgresql+psycopg", marks=pytest.mark.servers("postgres"))
 on_both = pytest.mark.parametrize("urls", ["sqlite+pysqlite", POSTGRES], indirect=True)
 on_postgres = pytest.mark.parametrize("urls", [POSTGRES], indirect=True)
 
 
-def python_path(interpreter: str, *folders: Path) -> str:
-    """Return a `PYTHONPATH`. Our own Python keeps the inherited one, which may select an older Django."""
-    paths = [str(folder) for folder in (ROOT / "src", *folders)]
-    if interpreter == sys.executable and os.environ.get("PYTHONPATH"):
-        paths.append(os.environ["PYTHONPATH"])
-    return os.pathsep.join(paths)
-
-
 class Project:
     """Runs the commands of the project in a folder, with the database at `url`."""
 
     def __init__(self, url: sa.URL, folder: Path) -> None:
-        self.url, self.folder, self.python = url, folder, sys.executable
+        self.url, self.folder = url, folder
 
     def environment(self, url: sa.URL | None = None) -> dict[str, str]:
         url = url or self.url
-        paths = python_path(self.python, SHOP, PROBE)
+        paths = f"{SHOP}{os.pathsep}{PROBE}"
         chosen = {**os.environ, "PYTHONPATH": paths, "DJANGO_SETTINGS_MODULE": "probe_settings"}
         if url.get_backend_name() == "postgresql":
             parts = {"HOST": url.host, "PORT": url.port, "USER": url.username, "PASSWORD": url.password}
@@ -61,7 +50,7 @@ class Project:
         return chosen
 
     def run(self, *words: str, status: int = 0) -> str:
-        command, environment = [self.python, *words], self.environment()
+        command, environment = [sys.executable, *words], self.environment()
         ran = subprocess.run(
             command, cwd=self.folder, env=environment, capture_output=True, text=True, check=False
         )
@@ -71,7 +60,7 @@ class Project:
     @contextmanager
     def started(self, *words: str, **options: Any) -> Iterator[subprocess.Popen[bytes]]:
         with subprocess.Popen(
-            [self.python, *words], cwd=self.folder, env=self.environment(), **options
+            [sys.executable, *words], cwd=self.folder, env=self.environment(), **options
         ) as process:
             try:
                 yield process
@@ -204,7 +193,6 @@ def test_the_tests_of_a_project_run_on_its_test_database(project: Project) -> No
 
 @on_both
 def test_django_tasks_under_pytest_django(project: Project) -> None:
-    project.python = python(WITH_DJANGO_6)
     tests = PROBE / "probe" / "with_pytest.py", PROBE / "probe" / "tests.py"
     project.run(
         "-m",
@@ -220,7 +208,6 @@ def test_django_tasks_under_pytest_django(project: Project) -> None:
 
 @on_postgres
 def test_a_task_of_django_runs_again_after_a_crash(project: Project) -> None:
-    project.python = python(WITH_DJANGO_6)
     project.run(MANAGE, "migrate")
     shell = partial(project.run, MANAGE, "shell", "-v0", "-c")
     id_ = shell("from probe.jobs import *; print(crash_once.enqueue().id)").strip()
@@ -339,24 +326,18 @@ async def test_the_books_balance_after_a_fault_at_each_commit(
     assert len(struck) >= 5, struck  # The relay's for a start and for a signal; reserve, ship and release.
 
 
-@pytest.mark.parametrize("django", [5, pytest.param(6, marks=pytest.mark.ci)])
-def test_the_django_guide_runs(django: int, tmp_path: Path) -> None:
-    """Each block is added to the file that its first line names. Django 6 runs those that need it too."""
-    interpreter = python(WITH_DJANGO_6) if django == 6 else sys.executable
-    run = partial(
-        subprocess.run, cwd=tmp_path, check=True, env={**os.environ, "PYTHONPATH": python_path(interpreter)}
-    )
-    run([interpreter, "-m", "django", "startproject", "mysite", "."])
-    run([interpreter, "manage.py", "startapp", "polls"])
+def test_the_django_guide_runs(tmp_path: Path) -> None:
+    """Each block is added to the file that its first line names."""
+    run = partial(subprocess.run, cwd=tmp_path, check=True)
+    run([sys.executable, "-m", "django", "startproject", "mysite", "."])
+    run([sys.executable, "manage.py", "startapp", "polls"])
     pages = ("frameworks/django.md", "testing/django.md", "frameworks/django-tasks.md")
     guides = "".join((ROOT / "docs/how-to" / page).read_text() for page in pages)
     blocks = re.findall(r"^```python\n(.*?)^```$", guides, re.DOTALL | re.MULTILINE)
     for block in blocks:
-        name, _, needs = block.partition("\n")[0].removeprefix("# ").partition(", ")
-        if django == 6 or not needs:
-            with (tmp_path / name).open("a") as file:
-                file.write(block)
-    run([interpreter, "manage.py", "makemigrations", "polls"])
-    run([interpreter, "manage.py", "test", "polls.tests"])
-    if django == 6:
-        run([interpreter, "-m", "pytest", "-q", "--ds=mysite.settings", "polls/test_votes.py"])
+        name = block.partition("\n")[0].removeprefix("# ")
+        with (tmp_path / name).open("a") as file:
+            file.write(block)
+    run([sys.executable, "manage.py", "makemigrations", "polls"])
+    run([sys.executable, "manage.py", "test", "polls.tests"])
+    run([sys.executable, "-m", "pytest", "-q", "--ds=mysite.settings", "polls/test_votes.py"])

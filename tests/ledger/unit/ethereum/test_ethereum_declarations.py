@@ -104,7 +104,7 @@ async def test_a_node_does_not_start_with_a_bad_secret(tmp_path: Path, url: str,
 
 @pytest.mark.nightly
 def test_loading_a_key_leaves_the_recursion_limit() -> None:
-    """With the limit that py_ecc sets, deeply nested input overflows the stack of Python 3.11."""
+    """With the limit that py_ecc sets, deeply nested input could use up the memory."""
     load = "from coterie.ledger.ethereum.sending import _accounts; _accounts(('1' * 64,))"
     program = f"{load}; import sys; print(sys.getrecursionlimit())"
     assert subprocess.check_output([sys.executable, "-c", program], text=True) == "1000\n"

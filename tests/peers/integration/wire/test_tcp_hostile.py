@@ -1,7 +1,6 @@
 """Peers that break the protocol: their own connection ends, with a reason, and all others live on."""
 
 import asyncio
-import sys
 from collections.abc import AsyncIterator
 from typing import Any
 
@@ -208,9 +207,7 @@ async def test_calls_that_finish_before_a_malformed_frame_are_answered(wires: Wi
     raw = await wires.raw()
     await raw.send(*(CallRequest(index, "echo", None, ONE) for index in range(100)), b"\xc1")
     *replies, last = await raw.rest()
-    # Without eager tasks, the end of the connection cancels the handlers that have not run yet.
-    finished = 100 if sys.version_info >= (3, 12) else len(replies)
-    assert replies == [CallReply(index, ONE) for index in range(finished)]
+    assert replies == [CallReply(index, ONE) for index in range(100)]
     assert isinstance(last, Reject)
 
 

@@ -103,7 +103,7 @@ class Silent:
 
     async def stop(self) -> None:
         self.server.close()
-        for raw in self.wires.raws:  # From Python 3.12 on the server waits for them.
+        for raw in self.wires.raws:  # The server waits for them.
             raw.vanish()
         await self.server.wait_closed()
 

@@ -1,7 +1,6 @@
 """How a listener's end takes what came in one read: in portions, in order, and only while it is read."""
 
 import asyncio
-import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any
@@ -19,8 +18,6 @@ from coterie.peers.tcp.listener import AcceptedConnection, TcpListener
 from coterie.peers.tcp.messages import MAGIC, MAX_MESSAGES, VERSION, Hello, decode, encode
 
 pytestmark = pytest.mark.ci
-
-IS_EAGER = sys.version_info >= (3, 12)  # tests/pythons runs this file on every version.
 
 
 class Line:
@@ -107,20 +104,17 @@ async def turns(count: int) -> None:
 async def test_the_first_responses_are_sent_before_the_last_requests_are_processed() -> None:
     async with answering() as end:
         end.ask(*range(500))
-        if IS_EAGER:
-            assert len(end.line.messages()) == len(end.asked)
-        else:
-            await turns(3)  # To run the handlers, to collect their results, and to write them.
+        assert len(end.line.messages()) == len(end.asked)
         assert 0 < len(end.line.messages()) <= len(end.asked) < 500
         await turns(20)
         assert end.asked == list(range(500))
         assert [message.id for message in end.line.messages()] == list(range(500))
 
 
-async def test_a_handler_is_started_at_once_where_python_has_eager_tasks() -> None:
+async def test_a_handler_is_started_at_once() -> None:
     async with answering() as end:
         end.ask(7)
-        assert end.asked == ([7] if IS_EAGER else [])
+        assert end.asked == [7]
         await turns(10)
         assert [message.id for message in end.line.messages()] == [7]
 
@@ -129,9 +123,8 @@ async def test_a_call_that_is_cancelled_at_once_leaves_nothing_behind() -> None:
     async with answering() as end:
         end.connection.data_received(framed(CallRequest(7, "x", None, b"\x07"), Cancel(7)))
         await turns(10)
-        answered = [7] if IS_EAGER else []  # An ordinary task is cancelled before its first step.
-        assert end.asked == answered
-        assert [message.id for message in end.line.messages()] == answered
+        assert end.asked == [7]
+        assert [message.id for message in end.line.messages()] == [7]
         assert not end.connection.served
 
 

@@ -228,6 +228,7 @@ async def test_an_edge_without_writers_uploads_once_the_limit_is_raised() -> Non
         assert await on(c.nodes[1], totals()) == {"eve/1": 1}
 
 
+@pytest.mark.usefixtures("settable_limits")
 async def test_a_refused_change_waits_until_it_is_discarded_and_revocation_ends_the_connection() -> None:
     async with Halls(api_keys=True, heartbeat_s=0.05) as c:
         edge = await c.sensor("eve", "tags")

@@ -104,6 +104,7 @@ async def test_bad_calls_are_refused_without_a_word_in_the_log(
     assert not [each for each in caplog.records if each.levelno >= logging.WARNING]
 
 
+@pytest.mark.usefixtures("settable_limits")
 async def test_unread_responses_are_bounded_and_dropped(tmp_path: Path) -> None:
     async with serving(app, tmp_path, TOKEN, max_requests=4, stall_timeout_s=2) as client:
         async with raw(client) as first, raw(client) as second:
@@ -150,6 +151,7 @@ def frame(kind: int, payload: bytes, stream: int = 0) -> bytes:
         pytest.param(frame(1, b" " * 16384, 1) + frame(9, b" " * 16384, 1) * 5, id="endless headers"),
     ],
 )
+@pytest.mark.usefixtures("settable_limits")
 async def test_input_that_would_exhaust_memory_closes_the_connection(tmp_path: Path, attack: bytes) -> None:
     async with serving(app, tmp_path, TOKEN, head_timeout_s=3600) as client, raw(client) as attacker:
         attacker.writer.write(attacker.h2.data_to_send() + attack)
@@ -174,6 +176,7 @@ async def test_long_calls_leave_room_for_others(tmp_path: Path) -> None:
         await asyncio.gather(*(client.value("Shop/Wait", given, metadata=[BEARER]) for _ in range(100)))
 
 
+@pytest.mark.usefixtures("settable_limits")
 async def test_a_stalled_response_is_not_kept_alive_by_other_frames(tmp_path: Path) -> None:
     async with serving(app, tmp_path, TOKEN, stall_timeout_s=0.5) as client, raw(client) as attacker:
         attacker.h2.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: 0})
@@ -198,6 +201,7 @@ async def test_neither_odd_metadata_nor_a_polite_goaway_ends_a_call(tmp_path: Pa
         assert caller.h2.decoder.header_table_size == 4096
 
 
+@pytest.mark.usefixtures("settable_limits")
 async def test_a_slow_reader_gets_its_answer_from_a_node_that_drains(tmp_path: Path) -> None:
     gates.append(asyncio.Barrier(2))
     async with serving(app, tmp_path, TOKEN, linger_s=0.01) as client, raw(client) as caller:

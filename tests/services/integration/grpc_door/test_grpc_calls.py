@@ -191,6 +191,7 @@ async def test_a_cancelled_stream_logs_nothing(
     assert not [each for each in caplog.records if each.levelno >= logging.WARNING]
 
 
+@pytest.mark.usefixtures("settable_limits")
 async def test_a_stream_that_nobody_reads_waits_and_is_dropped(tmp_path: Path, seen: Seen) -> None:
     async with serving(app, tmp_path, stall_timeout_s=0.5) as client:
         call = client.begin("Shop/Flood")
@@ -225,6 +226,7 @@ async def test_unauthenticated_callers_can_only_check_health(tmp_path: Path) -> 
 
 
 @pytest.mark.nightly
+@pytest.mark.usefixtures("settable_limits")
 async def test_large_slow_and_silent_requests_are_refused(tmp_path: Path) -> None:
     limits = {"max_body_bytes": 1000, "body_timeout_s": 0.5, "head_timeout_s": 2}
     async with serving(app, tmp_path, "", **limits) as client:

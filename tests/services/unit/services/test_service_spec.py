@@ -210,11 +210,11 @@ class TwoTexts:
     ("cls", "says"),
     [
         (Unannotated, "Unannotated.f: the parameter 'x' has no type annotation"),
-        (Star, "Star.f: the parameter *xs: 'int' cannot be *args, **kwargs or positional-only"),
-        (StarStar, "StarStar.f: the parameter **xs: 'int' cannot be *args, **kwargs or positional-only"),
+        (Star, "Star.f: the parameter *xs: int cannot be *args, **kwargs or positional-only"),
+        (StarStar, "StarStar.f: the parameter **xs: int cannot be *args, **kwargs or positional-only"),
         (
             PositionalOnly,
-            "PositionalOnly.f: the parameter x: 'int' cannot be *args, **kwargs or positional-only",
+            "PositionalOnly.f: the parameter x: int cannot be *args, **kwargs or positional-only",
         ),
         (Sync, "Sync.f must be `async def`, because it yields or returns an awaitable (make it async"),
         (NoSelf, "NoSelf.f must take `self` (make it a method"),
@@ -231,7 +231,7 @@ class TwoTexts:
         (NoneDefault, "the default of `x` is not a valid int: Expected `int`, got `None`"),
         (TwoTexts, "values of type str | bytes cannot be sent or stored: Type unions may not contain more"),
         (Hidden, "Hidden.f is a partialmethod, which hides the method that it calls"),
-        (AnyType, "AnyType.f: `x` has the unbound type variable ~T (subclass the generic class"),
+        (AnyType, "AnyType.f: `x` has the unbound type variable T (subclass the generic class"),
         (Handles, "values of type WithHandle cannot be sent or stored: Cannot generate a JsonSchema"),
         (OneWays, "the field `x` of OneWay cannot be sent: it is serialized and validated under"),
         (3, "a service must be a class, got 3"),

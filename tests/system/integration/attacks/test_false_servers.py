@@ -3,7 +3,6 @@
 import asyncio
 import ssl
 import subprocess
-import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
@@ -69,9 +68,7 @@ async def test_nothing_is_sent_to_a_server_without_a_valid_certificate(
     monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "ca.crt"))
     async with posing(certify(tmp_path, flaw)) as (address, heard):
         await connect(scheme, address, tmp_path)
-    # confluent-kafka's client has no setting for strict checks, which are the default from Python 3.13 on.
-    is_tolerated = (scheme, flaw) == ("https", "no key usage") and sys.version_info < (3, 13)
-    assert any(heard) == (not flaw or is_tolerated)
+    assert any(heard) == (not flaw)
 
 
 async def test_a_schema_registry_may_have_a_certificate_that_only_the_system_trusts(

@@ -138,6 +138,7 @@ async def test_a_method_that_streams_a_topic_obeys_the_topic_s_rule() -> None:
             assert "may not subscribe orders" in (await web.post("/Shop/orders", headers=headers)).text
 
 
+@pytest.mark.usefixtures("settable_limits")
 async def test_api_keys_and_the_default_for_strangers() -> None:
     async with served(api_keys=True, token="t" * 16) as (node, web):
         keys, who = ApiKeys(node.runtime), Principal("service", "billing", roles=("clerk",))

@@ -101,6 +101,7 @@ async def test_a_gateway_that_ignores_rules_says_so(settings: Any, caplog: pytes
 
 
 @pytest.mark.parametrize("kind", ["API key", "session"])
+@pytest.mark.usefixtures("settable_limits")
 async def test_a_revocation_ends_streams(kind: Any) -> None:
     async with served(api_keys=True, login=True, heartbeat_s=0.05) as (node, web):
         keys = ApiKeys(node.runtime, kind)

@@ -1,8 +1,10 @@
 """The program on the hosts that are attacked."""
 
 from coterie import App
+from coterie._ops.http import config as gateway_config
 from coterie.services import service
 
+gateway_config._FIXED_LIMITS = ()  # The tests lengthen some.
 app = App("vault")
 deposits: list[str] = []
 

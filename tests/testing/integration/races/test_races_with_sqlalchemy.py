@@ -11,7 +11,6 @@ import psycopg
 import pytest
 import servers
 import sqlalchemy as sa
-from requirements import not_tested
 
 pytestmark = pytest.mark.ci
 
@@ -54,12 +53,8 @@ def url_of(database: str) -> str:
     return url.render_as_string(hide_password=False)
 
 
-def run(folder: Path, database: str, *arguments: str, status: int = 1, version: str = "newest") -> str:
+def run(folder: Path, database: str, *arguments: str, status: int = 1) -> str:
     variables = {"PATH": os.environ["PATH"], "DATABASE_URL": url_of(database)}
-    if version == "oldest":
-        variables["PYTHONPATH"] = str(Path(sys.prefix, "oldest-sqlalchemy"))
-        if not Path(variables["PYTHONPATH"]).exists():
-            not_tested("the oldest SQLAlchemy is not installed; run scripts/install.sh oldest-sqlalchemy")
     plugins = ["--disable-plugin-autoload", "-p", "pytest_coterie", "-p", "pytest_asyncio.plugin"]
     done = subprocess.run(
         [sys.executable, "-m", "pytest", *plugins, *arguments],
@@ -81,12 +76,9 @@ def findings_in(output: str) -> list[tuple[str, str]]:
 
 @pytest.mark.nightly
 @pytest.mark.servers
-@pytest.mark.parametrize("version", ["oldest", "newest"])
 @pytest.mark.parametrize(("style", "database"), SUITES)
-def test_each_fault_is_found_and_no_cure_is_reported(
-    tmp_path: Path, style: str, database: str, version: str
-) -> None:
-    output = run(tmp_path, database, f"checks.py::test_{style}", "--races", version=version)
+def test_each_fault_is_found_and_no_cure_is_reported(tmp_path: Path, style: str, database: str) -> None:
+    output = run(tmp_path, database, f"checks.py::test_{style}", "--races")
     assert findings_in(output) == FOUND, output
     assert "9 tried, 1 not tried" in output, output  # The task writes nothing.
     assert "with_for_update()" in output
@@ -99,15 +91,13 @@ def test_fastapi_with_a_shared_async_session(tmp_path: Path) -> None:
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize("version", ["oldest", "newest"])
-def test_each_call_loads_the_instances_of_a_shared_session_anew(tmp_path: Path, version: str) -> None:
-    run(tmp_path, "sqlite", "checks.py::test_instance_of_the_test", status=0, version=version)
+def test_each_call_loads_the_instances_of_a_shared_session_anew(tmp_path: Path) -> None:
+    run(tmp_path, "sqlite", "checks.py::test_instance_of_the_test", status=0)
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize("version", ["oldest", "newest"])
-def test_common_habits_neither_hide_nor_invent_a_race(tmp_path: Path, version: str) -> None:
-    output = run(tmp_path, "sqlite", "habits.py", "--races", version=version)
+def test_common_habits_neither_hide_nor_invent_a_race(tmp_path: Path) -> None:
+    output = run(tmp_path, "sqlite", "habits.py", "--races")
     expected = [
         ("both succeed", "redeem"),
         ("sent before the commit", "send"),

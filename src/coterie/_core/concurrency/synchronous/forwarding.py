@@ -17,7 +17,7 @@ from ..background import cancel_and_wait
 from ..threads import ProgramThreads
 from .presence import Presence, attached
 
-_END: Any = object()
+_END: Any = sentinel("_END")
 _CALLERS_LOOP: ContextVar[asyncio.AbstractEventLoop | None] = ContextVar("coterie_callers_loop", default=None)
 
 

@@ -56,12 +56,7 @@ class BlockingApp(_Form):
     def read_write_lock(self, name: str, *, wait_s: WaitTime | timedelta = "auto") -> BlockingReadWriteLock:
         """Return the lock `name`, which many readers or one writer can hold. See `ReadWriteLock`."""
     def semaphore(
-        self,
-        name: str,
-        permits: int | None = None,
-        *,
-        wait_s: WaitTime | timedelta = "auto",
-        places: int | None = None,
+        self, name: str, permits: int, *, wait_s: WaitTime | timedelta = "auto"
     ) -> BlockingSemaphore:
         """Return the semaphore `name`, which up to `permits` tasks can hold concurrently. See `Semaphore`."""
     def election(self, name: str, *, wait_s: float | timedelta | None = None) -> BlockingElection:
@@ -303,11 +298,7 @@ class BlockingLockable(_Form):
     def release(self, lease: Lease) -> None:
         """Release a lease that `acquire` returned. Does nothing if the lease has already ended."""
 
-class BlockingSemaphore(BlockingLockable):
-    @property
-    def places(self) -> int:
-        """The former name of `permits`, which Coterie 0.6 will remove."""
-
+class BlockingSemaphore(BlockingLockable): ...
 class BlockingLock(BlockingLockable): ...
 
 class BlockingElection(BlockingLockable):

@@ -207,11 +207,7 @@ class MemoryStore:
         for watch in self._watches:
             prefix = watch.prefix
             if prefix not in under:
-                relevant = []
-                for change in changes:
-                    if change.key.startswith(prefix):
-                        relevant.append(change)  # noqa: PERF401 - a comprehension is a call in Python 3.11
-                under[prefix] = tuple(relevant)
+                under[prefix] = tuple([change for change in changes if change.key.startswith(prefix)])
             if under[prefix]:
                 watch.offer(ChangeBatch(self._revision, under[prefix]))
 

@@ -92,15 +92,12 @@ class EdgeSession:
         runtime = self._runtime
         links = TcpLinks(self._runtime.ports.entropy)
         handlers = Handlers(request=self._handle, stream=self._notifications, failure=self._public_failure)
-        token = CURRENT.set(Call(runtime.name, runtime.bindings, None, Metadata().with_principal(self.who)))
-        try:
-            with self._subscriptions:
-                async with links.answer(self, handlers) as lost:
-                    await asyncio.wait([lost], timeout=_HELLO_S)
-                    if self.record.name:
-                        await lost
-        finally:
-            CURRENT.reset(token)
+        call = Call(runtime.name, runtime.bindings, None, Metadata().with_principal(self.who))
+        with CURRENT.set(call), self._subscriptions:
+            async with links.answer(self, handlers) as lost:
+                await asyncio.wait([lost], timeout=_HELLO_S)
+                if self.record.name:
+                    await lost
 
     async def send(self, message: bytes) -> None:
         """Send a message. This session is the `Link` that the wire uses."""

@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import AsyncGenerator
 from contextlib import closing
-from typing import Any, NoReturn, Self
+from typing import Any, NoReturn, Self, TypeForm
 
 from coterie._core.kernel.operations import Operations
 from coterie._core.kernel.runtime import Runtime
@@ -146,7 +146,7 @@ class CentreStore(CentreOnly):
         self._edge = edge
         self._name = name
 
-    async def _ask[T](self, request: Request, tp: type[T]) -> T:
+    async def _ask[T](self, request: Request, tp: TypeForm[T]) -> T:
         wait_s = engine_timeout_s()
         try:
             async with asyncio.timeout(wait_s):
@@ -157,8 +157,7 @@ class CentreStore(CentreOnly):
 
     async def get(self, key: str) -> Entry | None:
         validate_key(key, self.guarantees.max_key_bytes)
-        found: Any = Entry | None
-        return await self._ask(Read(self._name, key.removeprefix(self.prefix)), found)
+        return await self._ask(Read(self._name, key.removeprefix(self.prefix)), Entry | None)
 
     async def scan(self, prefix: str, *, after: str = "", limit: int = 1000) -> Page:
         validate_key(prefix, self.guarantees.max_key_bytes)

@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Mapping, Sequence
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Self
+from typing import Self
 
 from msgspec.structs import replace
 
@@ -28,9 +28,7 @@ from coterie.services.spec import ServiceSpec
 from ..settings import EdgeSettings
 from .bindings import CentreOnly
 from .client import Edge
-
-if TYPE_CHECKING:
-    from .http import Gateways, Response
+lazy from .http import Gateways, Response
 
 
 class CentreRoute(CentreOnly):
@@ -87,8 +85,6 @@ class CentreRoute(CentreOnly):
             raise method.bad_result(error) from error
 
     async def _post(self, request: Request) -> Response:
-        from .http import Gateways  # aiohttp takes long to load.
-
         link = self._edge._current_connection()
         if self._gateways is None:
             self._gateways = Gateways(self._runtime.config.of(EdgeSettings))

@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import AsyncGenerator, Iterable
 from contextlib import asynccontextmanager, suppress
+from typing import TypeForm
 
 import msgspec
 
@@ -34,6 +35,7 @@ from ..shared.protocol import (
 )
 from ..shared.ranges import EVERYTHING, Digests
 from .copy import Copy
+lazy from .websocket import dial
 
 
 @asynccontextmanager
@@ -41,7 +43,6 @@ async def connect(
     links: TcpLinks, settings: EdgeSettings, url: str, traffic: Traffic, changed: asyncio.Event
 ) -> AsyncGenerator[CentreConnection]:
     """Connect to a centre node. `changed` is set when the node has changes, or the connection breaks."""
-    from .websocket import dial  # aiohttp takes long to load.
 
     async def listen() -> None:
         with suppress(CoterieError, Failure):
@@ -70,7 +71,7 @@ class CentreConnection:
         self._channel = channel
         self._request_lock = asyncio.Lock()
 
-    async def ask[T](self, request: Request, tp: type[T]) -> T:
+    async def ask[T](self, request: Request, tp: TypeForm[T]) -> T:
         """Send a request to the centre, and return the reply or raise the centre's error."""
         body = msgspec.msgpack.encode(request)
         if len(body) > MAX_BODY_BYTES:

@@ -2,7 +2,6 @@
 
 import ssl
 
-from coterie._core.ports.tls import strict_tls
 from coterie.errors import InvalidConfiguration
 
 from ..settings import EdgeSettings
@@ -11,7 +10,7 @@ from ..settings import EdgeSettings
 def tls_context(settings: EdgeSettings) -> ssl.SSLContext:
     """Return a context that verifies the centre. Raises `InvalidConfiguration` if a file is unusable."""
     try:
-        context = strict_tls(ssl.create_default_context(cafile=settings.edge_ca or None))
+        context = ssl.create_default_context(cafile=settings.edge_ca or None)
         if settings.edge_certificate:
             context.load_cert_chain(settings.edge_certificate, password="")
     except OSError as error:

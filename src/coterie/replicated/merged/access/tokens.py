@@ -101,7 +101,7 @@ class Dependencies:
 
 
 def _as_tuple(after: object) -> tuple[object, ...]:
-    if isinstance(after, Iterable) and not isinstance(after, str | bytes):
+    if isinstance(after, Iterable) and not isinstance(after, (str, bytes)):
         return tuple(after)
     return (after,)
 

@@ -183,12 +183,12 @@ def _add(found: _Appends, txn: Interval, internal: bool) -> Verdict | None:
 
 def _steps(txn: Interval) -> Sequence[tuple[str, Any, Any]]:
     steps = txn.result if txn.outcome == "ok" else txn.argument
-    if not isinstance(steps, list | tuple):
+    if not isinstance(steps, (list, tuple)):
         raise refuse(txn, _EXPECTED)
     for step in steps:
-        if not isinstance(step, list | tuple) or len(step) != 3 or step[0] not in {"append"} | _READ:
+        if not isinstance(step, (list, tuple)) or len(step) != 3 or step[0] not in {"append"} | _READ:
             raise refuse(txn, _EXPECTED)
-        if step[0] in _READ and txn.outcome == "ok" and not isinstance(step[2], list | tuple):
+        if step[0] in _READ and txn.outcome == "ok" and not isinstance(step[2], (list, tuple)):
             raise refuse(txn, _EXPECTED)
     return steps
 

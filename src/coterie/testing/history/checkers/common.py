@@ -18,9 +18,9 @@ def freeze(value: object) -> Hashable:
     """
     if type(value) in PLAIN:
         return value
-    if isinstance(value, list | tuple):
+    if isinstance(value, (list, tuple)):
         return ("list", *map(freeze, value))
-    if isinstance(value, dict):
+    if isinstance(value, (dict, frozendict)):
         return ("dict", frozenset((key, freeze(item)) for key, item in value.items()))
     try:
         hash(value)

@@ -259,17 +259,17 @@ class _Taken:
 
 
 def _offset(op: Interval) -> int:
-    offset = op.result[0] if isinstance(op.result, list | tuple) and op.result else op.result
+    offset = op.result[0] if isinstance(op.result, (list, tuple)) and op.result else op.result
     if type(offset) is not int:
         raise refuse(op, _EXPECTED)
     return offset
 
 
 def _pairs(op: Interval) -> list[tuple[int, object]]:
-    if not isinstance(op.result, list | tuple) or not (op.argument is None or type(op.argument) is int):
+    if not isinstance(op.result, (list, tuple)) or not (op.argument is None or type(op.argument) is int):
         raise refuse(op, _EXPECTED)
     for pair in op.result:
-        if not isinstance(pair, list | tuple) or len(pair) != 2 or type(pair[0]) is not int:
+        if not isinstance(pair, (list, tuple)) or len(pair) != 2 or type(pair[0]) is not int:
             raise refuse(op, _EXPECTED)
     return [(offset, value) for offset, value in op.result]
 

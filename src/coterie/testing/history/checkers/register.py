@@ -22,7 +22,7 @@ from .search import REJECT, Budget, search, shortest_prefix, until
 MAX_STEPS = 500_000
 SHRINK_STEPS = 300_000
 LONG = 50
-ANY = object()
+ANY = sentinel("ANY")
 """A wildcard state for a register whose value is unknown. It matches any read."""
 
 

@@ -68,7 +68,7 @@ def written(interval: Interval) -> Hashable:
 def swap_values(interval: Interval) -> tuple[Hashable, Hashable]:
     """Return the expected and the new value of a compare-and-set."""
     pair = interval.argument
-    if interval.f not in SWAPS or not isinstance(pair, list | tuple) or len(pair) != 2:
+    if interval.f not in SWAPS or not isinstance(pair, (list, tuple)) or len(pair) != 2:
         raise refuse(interval, _EXPECTED)
     if not (interval.result is None or isinstance(interval.result, bool) or interval.result == pair):
         raise refuse(interval, _EXPECTED)

@@ -35,7 +35,7 @@ def _decide(group: list[Interval], *, ordered: bool) -> Verdict:
         elif op.f == "add":
             element = freeze(op.argument)
             adds[element] = _either(adds.get(element), op)
-        elif op.f != "read" or (op.outcome == "ok" and not isinstance(op.result, list | tuple)):
+        elif op.f != "read" or (op.outcome == "ok" and not isinstance(op.result, (list, tuple))):
             raise refuse(op, _EXPECTED)
     for op in group:
         if op.f == "read" and op.outcome == "ok":

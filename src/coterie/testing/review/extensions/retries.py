@@ -105,10 +105,10 @@ def _attempts_of_loop(use: Use, loop: ast.For) -> int:
     if not tries or any(isinstance(each, ast.ExceptHandler) for each in inside):
         return 1
     leaves = any(
-        isinstance(each, ast.Return | ast.Break) for each in (*tries[0].body, *tries[0].orelse, *loop.body)
+        isinstance(each, (ast.Return, ast.Break)) for each in (*tries[0].body, *tries[0].orelse, *loop.body)
     )
     goes_on = any(
-        catches_outages(code, each.type) and not isinstance(each.body[-1], ast.Raise | ast.Return | ast.Break)
+        catches_outages(code, each.type) and not isinstance(each.body[-1], (ast.Raise, ast.Return, ast.Break))
         for each in tries[0].handlers
     )
     match loop.iter:

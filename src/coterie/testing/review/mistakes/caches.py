@@ -36,7 +36,7 @@ def _coordination(program: ReviewedProgram) -> Iterator[Place]:
         for code in part.codes:
             if part.kind == "leader" and code is part.codes[0]:
                 yield place_of(code, code.node)
-            for node in (each for each in code.nodes if isinstance(each, ast.Name | ast.Attribute)):
+            for node in (each for each in code.nodes if isinstance(each, (ast.Name, ast.Attribute))):
                 value = function_of(code.value_of(node))
-                if isinstance(value, Lockable | ReadWriteLock) or any(value is m for m in _MAKERS):
+                if isinstance(value, (Lockable, ReadWriteLock)) or any(value is m for m in _MAKERS):
                     yield place_of(code, node)

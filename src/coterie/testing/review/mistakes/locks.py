@@ -15,7 +15,7 @@ from ..source import Code, function_of
 
 def is_lock(code: Code, node: ast.AST) -> bool:
     """Return whether a statement is a `with` of one of Coterie's locks."""
-    if not isinstance(node, ast.With | ast.AsyncWith):
+    if not isinstance(node, (ast.With, ast.AsyncWith)):
         return False
     values = (code.value_of(each) for item in node.items for each in ast.walk(item.context_expr))
     return any(isinstance(each, Lockable) or function_of(each) is App.lock for each in values)
@@ -36,7 +36,7 @@ def needless_locks(program: ReviewedProgram) -> Iterator[DesignFinding]:
     guarded = {id(use.handle) for uses in held.values() if len(uses) > 1 for use in uses}
     for (code, lock), (use, *others) in held.items():
         is_single = not others and isinstance(use.handle, StrongMap) and id(use.handle) not in guarded
-        if is_single and not any(isinstance(each, ast.For | ast.While) for each in ast.walk(lock)):
+        if is_single and not any(isinstance(each, (ast.For, ast.While)) for each in ast.walk(lock)):
             problem = f"a lock protects only {ast.unparse(use.function)}, which is atomic by itself"
             remedy = "remove the lock: it costs two commits, and makes callers wait for each other"
             yield DesignFinding("needless-lock", place_of(code, lock), problem, remedy)

@@ -10,7 +10,7 @@ from ..findings import DesignFinding
 from ..program import ReviewedProgram, Use
 from ..source import Code, names_in
 
-_COLLECTIONS = (dict, list, tuple, set, frozenset, range, str, EnumType)
+_COLLECTIONS = (dict, frozendict, list, tuple, set, frozenset, range, str, EnumType)
 _BATCHES = ((StrongMap, "get", "get_many"), (StrongMap, "put", "put_many"))
 
 
@@ -70,7 +70,7 @@ def _is_made_for_each_item(use: Use) -> bool:
 
 def _ends_or_pauses(code: Code, node: ast.AST) -> bool:
     is_pause = isinstance(node, ast.Call) and getattr(code.value_of(node.func), "__name__", "") == "sleep"
-    return is_pause or isinstance(node, ast.Break | ast.Return | ast.Yield)
+    return is_pause or isinstance(node, (ast.Break, ast.Return, ast.Yield))
 
 
 def _is_fixed(code: Code, items: ast.expr) -> bool:

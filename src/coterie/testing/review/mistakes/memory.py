@@ -71,7 +71,7 @@ def _variable(part: Part, code: Code, node: ast.AST) -> tuple[object, bool] | No
 
 
 def _is_container(value: object) -> bool:
-    return isinstance(value, dict | list | set | deque)
+    return isinstance(value, (dict, list, set, deque))
 
 
 def _access_kind(code: Code, node: ast.AST, *, is_container: bool) -> _AccessKind:
@@ -88,7 +88,7 @@ def _access_kind(code: Code, node: ast.AST, *, is_container: bool) -> _AccessKin
             case ast.AugAssign(target=target, op=operator) if target is node:
                 return "subtracts" if isinstance(operator, ast.Sub) else "adds"
             case ast.Assign(value=value) | ast.AnnAssign(value=ast.expr() as value) if _is(node, ast.Store):
-                is_sum = isinstance(value, ast.BinOp | ast.List)
+                is_sum = isinstance(value, (ast.BinOp, ast.List))
                 if is_sum and name in map(ast.unparse, ast.walk(value)):
                     return "adds"
                 return "sets"

@@ -59,9 +59,9 @@ def _repeats(use: Use, attempt: ast.Try, loop: ast.AST) -> bool:
         return False
     calls = (each for each in ast.walk(loop) if isinstance(each, ast.Call))
     pauses = any(getattr(use.code.value_of(each.func), "__name__", "") == "sleep" for each in calls)
-    ends = any(isinstance(each, ast.Return | ast.Break) for each in ast.walk(loop))
+    ends = any(isinstance(each, (ast.Return, ast.Break)) for each in ast.walk(loop))
     goes_on = any(
-        not isinstance(each.body[-1], ast.Raise | ast.Return | ast.Break)
+        not isinstance(each.body[-1], (ast.Raise, ast.Return, ast.Break))
         and (not use.callee or catches_outages(use.code, each.type))
         for each in attempt.handlers
     )

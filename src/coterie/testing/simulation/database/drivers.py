@@ -7,7 +7,9 @@ import time
 from collections.abc import Awaitable, Callable, Collection, Generator
 from contextlib import ExitStack, contextmanager
 from types import ModuleType
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+lazy from psycopg.pq.abc import PGconn
 
 from ..errors import own_place, refuse
 from ..host.environment import Environment
@@ -17,10 +19,6 @@ from ..loop.threads import running_thread
 from ..network.sockets import SimulatedSocket
 from .bridge import Bridge
 from .host import ADDRESS, SimulatedDatabase
-
-if TYPE_CHECKING:
-    from psycopg.pq.abc import PGconn
-
 
 DRIVERS = ("asyncpg", "psycopg", "psycopg2")
 _CONNECTING = {
@@ -124,7 +122,9 @@ class Drivers:
         simulate(psycopg.generators, starting | {"connect": connect_in_steps})
         simulate(psycopg.connection, {"conninfo_attempts": attempts})
         simulate(psycopg.connection_async, {"conninfo_attempts_async": attempts_async})
-        simulate(waiting, {"wait": wait, "wait_connect": connect, "wait_connect_async": connect_async})
+        simulate(waiting, {"wait": wait})
+        simulate(waiting, {"wait_connect": connect})
+        simulate(waiting, {"wait_connect_async": connect_async})
         simulate(psycopg.BaseConnection, {"cancel": cancel})
         simulate(psycopg.Connection, {"cancel_safe": cancel})
         simulate(psycopg.AsyncConnection, {"cancel_safe": cancel_async})

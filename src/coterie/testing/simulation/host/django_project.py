@@ -88,8 +88,7 @@ def _separate_database_pools(patches: Patches, backend: ModuleType) -> None:
     """Django keeps its pools in a class attribute, but their sockets and threads belong to one process."""
     by_process: dict[object, dict[str, object]] = {}
     pools = property(lambda _: by_process.setdefault(current_environment(), {}))
-    if hasattr(backend.DatabaseWrapper, "_connection_pools"):  # Since Django 5.1.
-        patches.replace(backend.DatabaseWrapper, "_connection_pools", lambda _: pools)
+    patches.replace(backend.DatabaseWrapper, "_connection_pools", lambda _: pools)
 
 
 def _separate_engine_pools(patches: Patches, base: ModuleType) -> None:

@@ -20,6 +20,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, cast
 
+from coterie._core.system.imports import import_lazy_modules_of_program
 from coterie.errors import InvalidArgument
 
 from ..errors import refuse
@@ -78,7 +79,9 @@ class PrivateModules:
             if "<" in path or not self._is_named(module):
                 return target
         with self._mount(host.modules, host.path):
-            return attrgetter(path)(self._import(module, fromlist=("__name__",)))
+            found = attrgetter(path)(self._import(module, fromlist=("__name__",)))
+            import_lazy_modules_of_program(found)  # Python keeps one list of them for all hosts.
+            return found
 
     @contextlib.contextmanager
     def installed(self) -> Generator[None]:

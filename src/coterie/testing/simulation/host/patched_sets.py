@@ -79,12 +79,14 @@ class _Rewriter(ast.NodeTransformer):
         match node:
             case ast.For() | ast.comprehension(is_async=0):
                 node.iter = _around(_WALK, node.iter)
+            case ast.ListComp(elt=ast.Starred() as item) | ast.GeneratorExp(elt=ast.Starred() as item):
+                item.value = _around(_WALK, item.value)
             case ast.YieldFrom() | ast.Assign(targets=[ast.Tuple()]):
                 node.value = _around(_WALK, node.value)
             case ast.Call() | ast.List(ctx=ast.Load()) | ast.Tuple(ctx=ast.Load()):
-                for item in node.args if isinstance(node, ast.Call) else node.elts:
-                    if isinstance(item, ast.Starred):
-                        item.value = _around(_WALK, item.value)
+                for each in node.args if isinstance(node, ast.Call) else node.elts:
+                    if isinstance(each, ast.Starred):
+                        each.value = _around(_WALK, each.value)
         match node:
             case ast.Call(func=ast.Name(id=name) | ast.Attribute(attr=name)):
                 if name in _WALKERS or name in _METHODS or name == "hash":
@@ -141,7 +143,9 @@ def _is_salted(value: object) -> bool:
         value = msgspec.structs.astuple(value)
     elif dataclasses.is_dataclass(value) and not isinstance(value, type):
         value = tuple(getattr(value, field.name) for field in dataclasses.fields(value) if field.compare)
-    if isinstance(value, tuple | frozenset):
+    elif isinstance(value, frozendict):
+        value = tuple(value.items())
+    if isinstance(value, (tuple, frozenset)):
         return any(map(_is_salted, value))
     return type(value).__hash__ in _SALTED
 

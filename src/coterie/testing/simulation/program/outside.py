@@ -14,9 +14,9 @@ from collections.abc import Awaitable, Callable, Coroutine, Generator
 from contextlib import closing, contextmanager
 from functools import partial
 from types import ModuleType
-from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
+lazy from httpx import Request
 
 from coterie._core.concurrency.background import backoff_s
 from coterie._core.concurrency.synchronous import as_async
@@ -24,6 +24,7 @@ from coterie._core.ports.context import CURRENT
 from coterie._ops.http import GatewayConfig
 from coterie._ops.http.accepted import AcceptedConnections
 from coterie._ops.http.request import AsgiMessage, Receive, Scope, Send
+lazy from coterie._ops.http.connection import HttpConnection
 
 from ...declarations import SimulationDeclarations
 from ..errors import os_error, own_place, refuse
@@ -35,10 +36,6 @@ from ..nodes import WIRE_PORT, connected
 from .checks.promises import OBSERVER
 from .faults.aimed import AimedFault
 from .stage import Stage
-
-if TYPE_CHECKING:
-    from httpx import Request
-
 
 _REFUSED = "refuses a request"
 _SLOW = "is slow to begin"
@@ -118,7 +115,6 @@ class _FakeService:
             await asyncio.Event().wait()
 
     def _connection(self) -> asyncio.BaseProtocol:
-        from coterie._ops.http.connection import HttpConnection  # aiohttp takes long to load.
 
         async def serve(scope: Scope, receive: Receive, send: Send) -> None:
             # The next request waits until this returns, but must not wait for what follows the answer.
@@ -258,11 +254,8 @@ def _outside_execution() -> Generator[None]:
     if call is None:
         yield
         return
-    token = CURRENT.set(replace(call, execution=None, work=None, key=None, metadata=None, deadline=None))
-    try:
+    with CURRENT.set(replace(call, execution=None, work=None, key=None, metadata=None, deadline=None)):
         yield
-    finally:
-        CURRENT.reset(token)
 
 
 def _site(host: str, method: str, path: str) -> str:

@@ -105,7 +105,7 @@ class ExceptionChecker(Observer):
         if isinstance(error, InvalidArgument) and ".sync" in (error.hint or ""):
             return False  # A missing or misplaced `.sync` is a bug, whatever the input and the faults.
         if _is_control_flow(error) or isinstance(
-            error, CoterieError | asyncio.CancelledError | GeneratorExit
+            error, (CoterieError, asyncio.CancelledError, GeneratorExit)
         ):
             return True
         if isinstance(error, BaseExceptionGroup):

@@ -135,7 +135,7 @@ class PromiseChecker:
                         problem = await self._evaluate(app, declared)
                     if problem is None:
                         self.occurred.add(declared.name)
-                    elif not isinstance(problem.error, AssertionError | Violation):
+                    elif not isinstance(problem.error, (AssertionError, Violation)):
                         self.failed = self.failed or problem
 
     async def _check_at_end(self, app: App) -> None:
@@ -230,5 +230,5 @@ def _only_asserts(function: Callable[[], object]) -> bool:
 
 def _reject_lazy_result(result: object) -> None:
     """Raise `TypeError` if a check returned an awaitable or an iterator, which is always truthy."""
-    if isinstance(result, Awaitable | Iterator | AsyncIterator):
+    if isinstance(result, (Awaitable, Iterator, AsyncIterator)):
         raise TypeError(f"the {type(result).__name__} that it returns is always true; add `await` or `all`")

@@ -142,7 +142,7 @@ class SimulationHistory:
 
     def error(self, noted: RecordedOperation, error: BaseException) -> None:
         """Record that an operation has failed, or has an unknown outcome."""
-        certain = isinstance(error, CoterieError | Failure) and error.outcome is Outcome.NOT_APPLIED
+        certain = isinstance(error, (CoterieError, Failure)) and error.outcome is Outcome.NOT_APPLIED
         noted.outcome = "fail" if certain else "unknown"
         noted.end = self._next_position()
         noted.end_ns = self._clock()

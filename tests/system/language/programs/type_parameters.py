@@ -1,6 +1,4 @@
-"""Generic classes and aliases as Python 3.12 writes them (PEP 695), in every kind of declaration."""
-
-from __future__ import annotations
+"""Generic classes and aliases with type parameters, in every kind of declaration."""
 
 import asyncio
 from collections.abc import AsyncIterator

@@ -1,4 +1,4 @@
-"""Annotations as Python 3.14 evaluates them (PEP 649): without quotes they name what comes later, or never."""
+"""Deferred annotations: without quotes they name what comes later, or never."""
 
 import asyncio
 from dataclasses import dataclass

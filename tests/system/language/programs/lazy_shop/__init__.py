@@ -1,0 +1,1 @@
+"""The modules that `new_features` imports lazily."""

@@ -1,0 +1,3 @@
+from coterie import App
+
+app = App("new")

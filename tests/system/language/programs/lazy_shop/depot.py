@@ -1,0 +1,3 @@
+from .base import app
+
+stock = app.map("stock", int | None)
