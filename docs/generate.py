@@ -20,7 +20,6 @@ from coterie._core import errors
 from coterie._core.engines import all_engines, configurations
 from coterie._core.kernel.runtime import Block
 from coterie._core.kernel.settings.config import OPTIONS, Option
-from coterie._core.node.extensions import Extension
 from coterie._core.node.settings import all_options
 from coterie._core.ports import LogGuarantees, StoreGuarantees, WireGuarantees
 from coterie._core.system import SystemEntropy
@@ -158,8 +157,7 @@ def command_table() -> str:
     """Return the commands that each extension adds. A group stands for all commands in it."""
     core, added = set(_command_lines(commands())), dict[str, set[str]]()
     for extension in installed_extensions():
-        alone: tuple[type[Extension], ...] = (extension,)
-        lines = set(_command_lines(commands(alone))) - core
+        lines = set(_command_lines(commands((extension,)))) - core  # type: ignore[arg-type] # A class is hashable.
         added.setdefault(package_of(extension.__module__), set()).update(
             line for line in lines if line.rpartition(" ")[0] not in lines
         )

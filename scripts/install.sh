@@ -74,7 +74,8 @@ install_coterie() {
   [ -x "$python/bin/python" ] || conda_install "$python" python=3.11
   "$python/bin/python" -m venv --clear --without-pip "$place"
   git archive --prefix=checkout/ "$commit" | tar -x -C "$place"
-  pip_install "$place" --directory "$place/checkout" -c constraints.txt \
+  # Without --no-config, the Django of our own pyproject.toml would override that of the release.
+  pip_install "$place" --no-config --directory "$place/checkout" -c constraints.txt \
     '.[celery,django,fast,kafka,postgres,redis,sqlalchemy]' 'psycopg[binary]'
 }
 

@@ -3,9 +3,10 @@
 A program checks what it can see itself: that a step returns the result of its own item, and that a sleep is
 not cut short. `world` has what the steps have done, for a test to judge when the run has ended.
 
-As a script, this writes the journals of many programs to a file, or replays such a file:
+As a script, this prints the journals of many programs, or replays them:
 
-    python generated_bodies.py write|replay FILE
+    python generated_bodies.py write > FILE
+    python generated_bodies.py replay FILE
 """
 
 from __future__ import annotations
@@ -21,13 +22,12 @@ from itertools import count
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from virtual import simulate
-
 from coterie import App, Transaction, first, gather, now, receive, sleep, step, step_key, uninterrupted
 from coterie._ops.admin.runs import runs_of
 from coterie.errors import Parked
 from coterie.testing import Cluster
 from coterie.testing.replays import RecordedRuns, read_runs, record_run, replay_run
+from coterie.testing.simulation import world as simulation
 
 app = App("bodies")
 held = app.map("held", int)
@@ -266,8 +266,22 @@ async def _replay(file: Path) -> None:
     print(f"{problems.count('')} right, {sum(map(bool, problems))} parked, {len(world.wrong)} wrong")
 
 
+def _record_in_virtual_time() -> str:
+    recorded = []
+
+    async def host() -> None:
+        recorded.append(await _record())
+
+    async def main(universe: simulation.World) -> None:
+        await universe.start("host", host)
+        await universe.wait("host")
+
+    simulation.run(main, seed=0)
+    return recorded[0]
+
+
 if __name__ == "__main__":
     if sys.argv[1] == "write":
-        Path(sys.argv[2]).write_text(simulate(_record))
+        print(_record_in_virtual_time())
     else:
         asyncio.run(_replay(Path(sys.argv[2])))

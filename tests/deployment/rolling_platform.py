@@ -3,7 +3,6 @@
 import asyncio
 import json
 import sqlite3
-import sys
 from collections.abc import Callable
 from contextlib import closing, suppress
 from pathlib import Path
@@ -13,7 +12,7 @@ from urllib.parse import urlsplit
 
 import psycopg
 from lab.servers.process_tree import destroy
-from upgrades.previous_release import environment
+from upgrades.releases import environment, python
 
 import coterie
 
@@ -162,13 +161,13 @@ class Platform:
     def _start(self, app: str, release: Release, role: str, *arguments: str) -> Process:
         self._started += 1
         log = self._folder / f"{self._started}-{release}-{app}-{role}.log"
-        variables = environment("", old=release == "old") | self._variables[app]
-        variables["PYTHONPATH"] = ":".join(filter(None, [variables.get("PYTHONPATH"), str(PROJECT)]))
+        variables = environment("") | self._variables[app]
+        variables["PYTHONPATH"] = str(PROJECT)
         variables["DJANGO_SETTINGS_MODULE"] = f"{app}.settings"
         variables["DATABASE"] = json.dumps(self.databases[app].settings())
         variables["PROCESS"] = log.stem
         with log.open("w") as errors:
             options = {"cwd": self._folder, "env": variables, "stdin": PIPE, "stdout": PIPE, "stderr": errors}
-            started = Popen([sys.executable, "-m", *arguments], **options)
+            started = Popen([python(old=release == "old"), "-m", *arguments], **options)
         self._processes.append(Process(log, started))
         return self._processes[-1]

@@ -134,21 +134,8 @@ class Deployment:
         await web.finish()
         await self.pay(order)
 
-    async def migrate_behind_an_open_transaction(self) -> None:
-        """The migration adds a column, so it has to wait for the transaction. Work must go on meanwhile."""
-        database = self.platform.databases["shop"]
-        altering = (
-            "SELECT pid FROM pg_stat_activity WHERE datname = 'shop' AND pid <> pg_backend_pid() "
-            "AND strpos(query, 'ADD COLUMN IF NOT EXISTS has_parent') > 0"
-        )
-        async with asyncio.TaskGroup() as group, self.open_transaction():
-            migrating = group.create_task(self.migrate("new"))
-            await self.platform.until(lambda: migrating.done() or database.query(altering))
-            await self.complete_an_order()
-            assert not migrating.done()
-
     async def migrate_as_a_later_release_would(self) -> None:
-        """Build an index on the table of runs, which this release's own migration does not."""
+        """Change the table of runs, which has to wait for an open transaction. Work must go on meanwhile."""
         database = self.platform.databases["shop"]
         database.query("UPDATE coterie.meta SET routines = routines - 1 RETURNING routines")
         migrations = PostgresMigrations(database.location, additions=LATER_ADDITIONS)
@@ -288,13 +275,11 @@ async def test_each_effect_happens_once_during_an_upgrade_and_its_rollback(platf
     async with asyncio.TaskGroup() as group:
         group.create_task(deployment.send_load())
         await asyncio.gather(deployment.complete_an_order(), deployment.start_the_pickup())
-        if platform.databases["shop"].is_postgres:
-            await deployment.migrate_behind_an_open_transaction()
+        await deployment.migrate("new")
+        if platform.databases["shop"].is_postgres:  # On SQLite, an open transaction stops all other writers.
             for database in platform.databases.values():
                 assert not (await PostgresMigrations(database.location).plan()).sql
             await deployment.migrate_as_a_later_release_would()
-        else:
-            await deployment.migrate("new")  # On SQLite, an open transaction would stop every other writer.
         await deployment.roll("old", "new")
         await deployment.see_the_pickup_wait()
         await deployment.migrate("old")  # The previous deployment runs its own `migrate` again.

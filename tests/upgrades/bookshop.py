@@ -1,4 +1,4 @@
-"""A program that both the previous release and this one can run, on the engine in `COTERIE_ENGINE`.
+"""A program that every release from 0.3 on can run, on the engine in `COTERIE_ENGINE`.
 
 `python bookshop.py begin` leaves work in every state, and dies. `finish` completes that work, and checks that
 nothing was lost or repeated. Data that `begin` wrote is committed, so nothing in it may expire. `SALES_TOPIC`

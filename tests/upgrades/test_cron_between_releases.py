@@ -1,7 +1,6 @@
-"""Release 0.4 evaluates cron expressions itself, and this one with cronsim. They must agree on the ticks."""
+"""The previous release and this one agree on the ticks of a schedule, each with its own libraries."""
 
 import subprocess
-import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import datetime
@@ -10,7 +9,7 @@ from pathlib import Path
 
 import pytest
 from msgspec import json
-from previous_release import environment
+from releases import environment, python
 
 pytestmark = pytest.mark.ci
 
@@ -61,9 +60,9 @@ Decider = Callable[[str, str, str, float], tuple[str, list[float]]]
 
 @contextmanager
 def decider(*, old: bool) -> Iterator[Decider]:
-    command = [sys.executable, "-c", DECIDER]
+    command = [python(old=old), "-c", DECIDER]
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
-    with subprocess.Popen(command, env=environment("memory:", old=old), bufsize=0, **pipes) as process:
+    with subprocess.Popen(command, env=environment("memory:"), bufsize=0, **pipes) as process:
 
         def decide(*question: object) -> tuple[str, list[float]]:
             process.stdin.write(json.encode(question) + b"\n")
@@ -96,6 +95,6 @@ def test_releases_that_take_turns_start_each_tick_once() -> None:
 def test_a_stored_schedule_is_the_same_to_both_releases(old_adds_first: bool, tmp_path: Path) -> None:
     """Adding a different schedule under its id would raise `AlreadyExists`."""
     for old in (old_adds_first, not old_adds_first):
-        variables = environment(f"sqlite:///{tmp_path}/post.db", old=old)
-        listed = subprocess.check_output([sys.executable, "-c", ADDER], env=variables, text=True)
+        variables = environment(f"sqlite:///{tmp_path}/post.db")
+        listed = subprocess.check_output([python(old=old), "-c", ADDER], env=variables, text=True)
         assert listed.strip() == "digest:ada"

@@ -1,4 +1,4 @@
-"""A Django project with Celery tasks is upgraded from the previous release."""
+"""A Django project with Celery tasks is upgraded from any earlier release, in one step."""
 
 import subprocess
 import sys
@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 import servers
-from previous_release import environment, execute
+from releases import RELEASES, environment, execute, python_of
 
 pytestmark = [pytest.mark.ci, pytest.mark.servers("postgres"), pytest.mark.timeout(300)]
 
@@ -74,12 +74,13 @@ def after_the_migration():
 @dataclass
 class Project:
     folder: Path
-    old: bool = True
+    release: str = ""
+    """An earlier release, or empty for this one."""
 
     def start(self, *words: str) -> subprocess.Popen[str]:
-        variables = environment("", old=self.old)
+        variables = environment("")
         variables |= {"DJANGO_SETTINGS_MODULE": "settings", "COTERIE_HTTP": "off"}
-        command = [sys.executable, "-m", *words]
+        command = [python_of(self.release) if self.release else sys.executable, "-m", *words]
         return subprocess.Popen(
             command,
             cwd=self.folder,
@@ -104,7 +105,7 @@ class Project:
         try:
             yield
         finally:
-            if self.old:
+            if self.release:
                 process.kill()
             process.terminate()
             print(process.communicate()[0])
@@ -135,8 +136,9 @@ def database(tmp_path: Path) -> str:
 
 @pytest.mark.nightly
 @pytest.mark.usefixtures("database")
-def test_celery_messages_are_neither_lost_nor_repeated(tmp_path: Path) -> None:
-    old = Project(tmp_path)
+@pytest.mark.parametrize("release", RELEASES)
+def test_celery_messages_are_neither_lost_nor_repeated(release: str, tmp_path: Path) -> None:
+    old = Project(tmp_path, release)
     old.manage("migrate")
     with old.running("celery", "-A", "jobs", "worker"):
         old.manage("shell", "-c", "import jobs; jobs.while_a_node_runs()")
@@ -144,7 +146,7 @@ def test_celery_messages_are_neither_lost_nor_repeated(tmp_path: Path) -> None:
         time.sleep(1)  # The acknowledgement is stored.
     old.manage("shell", "-c", "import jobs; jobs.after_it_has_died()")
 
-    new = Project(tmp_path, old=False)
+    new = Project(tmp_path)
     (tmp_path / "upgraded").touch()
     (tmp_path / "notes").unlink()
     new.manage("migrate")
@@ -155,7 +157,7 @@ def test_celery_messages_are_neither_lost_nor_repeated(tmp_path: Path) -> None:
 
 
 def test_djangos_check_and_plan_include_the_engine(tmp_path: Path, database: str) -> None:
-    project = Project(tmp_path, old=False)
+    project = Project(tmp_path)
     project.manage("migrate")
     project.manage("migrate", "--check")
     execute(database, "UPDATE coterie.meta SET routines = 3")
@@ -171,29 +173,15 @@ def test_the_migrate_command_of_a_later_app_still_runs(tmp_path: Path) -> None:
     commands.mkdir(parents=True)
     (tmp_path / "later/__init__.py").write_text("from settings import *\nINSTALLED_APPS += ['later']")
     (commands / "migrate.py").write_text(OWN_MIGRATE)
-    assert "the project's own" in Project(tmp_path, old=False).manage("migrate", "--settings=later")
+    assert "the project's own" in Project(tmp_path).manage("migrate", "--settings=later")
 
 
 @pytest.mark.nightly
 def test_a_database_of_0_2_is_refused_although_its_runs_are_elsewhere(tmp_path: Path, database: str) -> None:
-    project = Project(tmp_path, old=False)
+    project = Project(tmp_path)
     project.manage("migrate", "coterie", "0002")
     execute(database, "DROP SCHEMA coterie CASCADE")
     assert "install Coterie 0.3" in project.manage("migrate", status=1)
-
-
-@pytest.mark.nightly
-@pytest.mark.usefixtures("database")
-def test_a_database_of_0_3_is_refused_whatever_its_engine_shows(tmp_path: Path) -> None:
-    old, new = Project(tmp_path), Project(tmp_path, old=False)
-    old.manage("migrate", "coterie", "0004")  # The last migration of 0.3.
-    old.manage("coterie", "queues", "pause", "--all")  # This gives the engine some data.
-    assert "last migrated by Coterie 0.3" in new.manage("migrate", "coterie", "0004", status=1)
-    assert "install Coterie 0.4, run Django's own `python manage.py migrate`" in new.manage(
-        "migrate", status=1
-    )
-    old.manage("migrate")
-    new.manage("migrate")
 
 
 @pytest.mark.nightly
@@ -201,4 +189,4 @@ def test_migrate_works_before_the_outbox_of_a_project_without_migrations_exists(
     settings = SETTINGS.format(url=new_database()) + "MIGRATION_MODULES = dict(coterie=None)"
     (tmp_path / "settings.py").write_text(settings)
     (tmp_path / "jobs.py").write_text(JOBS)
-    Project(tmp_path, old=False).manage("migrate", "--run-syncdb")
+    Project(tmp_path).manage("migrate", "--run-syncdb")

@@ -2,7 +2,6 @@
 
 import asyncio
 import subprocess
-import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -10,7 +9,7 @@ from pathlib import Path
 import pytest
 from commands import coterie
 from core.runs.real_nodes import query
-from previous_release import environment
+from releases import environment, python
 from virtual import until
 
 pytestmark = [pytest.mark.ci, pytest.mark.servers("postgres")]
@@ -48,14 +47,14 @@ async def test_each_release_finishes_in_order_what_was_set_aside(postgres_url: s
     (tmp_path / "shop.py").write_text(PROGRAM)
 
     async def call(code: str) -> None:
-        command = [sys.executable, "-c", f"import shop; shop.{code}"]
-        variables = environment(postgres_url, old=True)
+        command = [python(old=True), "-c", f"import shop; shop.{code}"]
+        variables = environment(postgres_url)
         await asyncio.to_thread(subprocess.run, command, env=variables, cwd=tmp_path, check=True)
 
     @contextmanager
     def node(*, old: bool) -> Iterator[None]:
-        command = [sys.executable, "-m", "coterie", "run", "shop.py", "--http=off", "--until-eof"]
-        variables = environment(postgres_url, old=old)
+        command = [python(old=old), "-m", "coterie", "run", "shop.py", "--http=off", "--until-eof"]
+        variables = environment(postgres_url)
         with subprocess.Popen(command, env=variables, cwd=tmp_path, stdin=subprocess.PIPE):
             yield
 

@@ -1,4 +1,4 @@
-"""A handler that release 0.4 has begun repeats no effect, although 0.4 digested events differently."""
+"""A handler that an earlier release has begun repeats no effect, even if that digested events differently."""
 
 import json
 import subprocess
@@ -6,14 +6,17 @@ import sys
 from pathlib import Path
 
 import pytest
-from previous_release import environment
+from releases import environment, python_of
+from seeds import nightly
 
 pytestmark = pytest.mark.ci
 
 
-def test_a_handler_continues_the_journal_of_any_attempt(tmp_path: Path) -> None:
+@pytest.mark.parametrize("release", [nightly("0.4"), "0.5"])
+def test_a_handler_continues_the_journal_of_any_attempt(release: str, tmp_path: Path) -> None:
     engine = f"sqlite:///{tmp_path}/engine.db"
-    command = [sys.executable, str(Path(__file__).with_name("handlers.py"))]
-    subprocess.run([*command, "begin"], cwd=tmp_path, env=environment(engine, old=True), check=True)
-    printed = subprocess.check_output([*command, "finish"], cwd=tmp_path, env=environment(engine, old=False))
+    program = Path(__file__).with_name("handlers.py")
+    options = {"cwd": tmp_path, "env": environment(engine)}
+    subprocess.run([python_of(release), program, "begin"], check=True, **options)
+    printed = subprocess.check_output([sys.executable, program, "finish"], **options)
     assert json.loads(printed) == {name: [1, 2, 12] for name in ("handled", "charged", "shipped", "copied")}

@@ -13,7 +13,7 @@ import psycopg
 import pytest
 import servers
 from lab.servers.registry import find
-from previous_release import execute
+from releases import execute
 
 from coterie import App
 from coterie._core.concurrency.background import cancel_and_wait

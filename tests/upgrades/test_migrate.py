@@ -1,20 +1,22 @@
-"""`coterie migrate` carries data that the previous release really wrote."""
+"""Data that any release from 0.3 on has really written opens whole, after one `coterie migrate`."""
 
 import asyncio
+import os
+import sqlite3
 import subprocess
 import sys
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
-from functools import partial
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 
 import msgspec
-import psycopg
 import pytest
 import servers
 from commands import Ran, coterie
+from confluent_kafka import Consumer, KafkaException, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
-from previous_release import BOOKSHOP, begin, dump, environment, execute, finish, restore
+from releases import BOOKSHOP, RELEASES, dump, environment, execute, finish, python, python_of, run_bookshop
+from stored_samples import bookshop_of, restore
 
 from coterie import App
 from coterie._core.kernel.command_line import CommandLine
@@ -41,8 +43,8 @@ def start_migrating(engine: str) -> subprocess.Popen[str]:
 @contextmanager
 def running(part: str, engine: str, *, old: bool) -> Iterator[subprocess.Popen[bytes]]:
     """Start a part of the bookshop. It pauses until the block ends, and is then awaited."""
-    command = [sys.executable, str(BOOKSHOP), part]
-    variables = environment(engine, old=old)
+    command = [python(old=old), str(BOOKSHOP), part]
+    variables = environment(engine)
     with subprocess.Popen(command, env=variables, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
         assert process.stdout is not None
         assert process.stdout.readline() == b"serving\n"
@@ -51,7 +53,7 @@ def running(part: str, engine: str, *, old: bool) -> Iterator[subprocess.Popen[b
 
 @pytest.fixture
 def old(postgres_url: str) -> str:
-    restore(postgres_url)
+    restore(RELEASES[0], postgres_url)
     return postgres_url
 
 
@@ -64,28 +66,110 @@ def empty(request: pytest.FixtureRequest, tmp_path: Path) -> str:
     return f"sqlite:///{tmp_path}/bookshop.db"
 
 
+@pytest.mark.parametrize("release", RELEASES)
+def test_the_stored_sample_of_a_release_opens_whole(release: str, engine_url: str) -> None:
+    restore(release, engine_url)
+    assert run(engine_url, "migrate").returncode == 0
+    assert run(engine_url, "migrate", "--check").returncode == 0
+    finish(engine_url)
+
+
+@needs_postgres
+@pytest.mark.parametrize("release", RELEASES)
+def test_children_are_left_out_whichever_release_wrote_them(release: str, postgres_url: str) -> None:
+    restore(release, postgres_url)
+    assert run(postgres_url, "migrate").returncode == 0
+
+    def tasks(*options: str) -> set[str]:
+        return {each["task"] for each in run(postgres_url, "runs", "--json", *options).json["runs"]}
+
+    assert {"gift", "remind"} <= tasks()
+    assert {"gift", "remind"} & tasks("--top-level") == {"gift"}
+
+
+@pytest.mark.parametrize("command", ["runs", "migrate"])
+def test_the_sample_of_0_2_is_refused_with_the_command_that_converts_it(
+    command: str, engine_url: str
+) -> None:
+    restore("0.2", engine_url)
+    refused = run(engine_url, command)
+    assert "install Coterie 0.3, and run `coterie migrate" in " ".join(refused.stderr.split())
+
+
+@pytest.mark.nightly
+def test_the_sample_of_0_2_opens_whole_once_0_3_has_converted_it(engine_url: str) -> None:
+    restore("0.2", engine_url)
+    program = bookshop_of("0.2")
+    assert run(engine_url, "migrate").returncode != 0
+    converting = [python_of("0.3"), "-m", "coterie", "migrate", program]
+    subprocess.run(converting, env=environment(engine_url), check=True)
+    assert run(engine_url, "migrate").returncode == 0
+    run_bookshop(sys.executable, "finish", engine_url, program)
+
+
 @pytest.mark.nightly
 @pytest.mark.servers
-def test_work_in_every_state_is_finished_after_the_upgrade(empty: str) -> None:
-    begin(empty)
-    assert run(empty, "migrate", "--check").returncode == int(empty.startswith("postgres"))
+@pytest.mark.parametrize("release", RELEASES)
+def test_work_in_every_state_is_finished_after_its_node_was_killed(release: str, empty: str) -> None:
+    run_bookshop(python_of(release), "begin", empty)
     assert run(empty, "migrate").returncode == 0
     finish(empty)
 
 
 @pytest.mark.nightly
-@pytest.mark.servers("postgres", "kafka")
-def test_a_kafka_subscription_continues_where_it_was(
-    postgres_url: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+@pytest.mark.servers
+def test_work_in_every_state_is_finished_after_a_rollback(empty: str) -> None:
+    run_bookshop(sys.executable, "begin", empty)
+    run_bookshop(python(old=True), "finish", empty)
+
+
+@pytest.mark.nightly
+@needs_postgres
+def test_no_schema_is_migrated_under_a_node_that_is_too_old(postgres_url: str) -> None:
+    command = [python_of("0.4"), BOOKSHOP, "serve"]
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with subprocess.Popen(command, env=environment(postgres_url), **pipes) as node:
+        assert node.stdout.readline() == b"serving\n"
+        before = dump(postgres_url, "--schema-only")
+        assert "stop all nodes that are older than Coterie 0.5" in run(postgres_url, "migrate").stderr
+        assert dump(postgres_url, "--schema-only") == before
+    assert run(postgres_url, "migrate").returncode == 0
+
+
+@pytest.fixture
+def kafka(monkeypatch: pytest.MonkeyPatch) -> Iterator[dict[str, str]]:
+    """Give the bookshop a topic on Kafka, and yield the settings of a client."""
     broker = servers.shared("kafka").addresses[0]
     topic = servers.fresh_name("sales")
-    admin = AdminClient({"bootstrap.servers": str(broker)})
+    settings = {"bootstrap.servers": str(broker)}
+    admin = AdminClient(settings)
     admin.create_topics([NewTopic(topic, 1)])[topic].result()
     monkeypatch.setenv("SALES_TOPIC", f"kafka://{broker}/{topic}")
-    begin(postgres_url)
+    yield settings
+    with suppress(KafkaException):  # All tests use a group of this name.
+        admin.delete_consumer_groups(["books"])["books"].result()
+
+
+@pytest.mark.nightly
+@pytest.mark.servers("postgres", "kafka")
+@pytest.mark.usefixtures("kafka")
+@pytest.mark.parametrize("release", RELEASES)
+def test_a_kafka_subscription_continues_where_it_was(release: str, postgres_url: str) -> None:
+    run_bookshop(python_of(release), "begin", postgres_url)
     assert run(postgres_url, "migrate").returncode == 0
     finish(postgres_url)
+
+
+@pytest.mark.nightly
+@pytest.mark.servers("postgres", "kafka")
+def test_a_private_group_does_not_join_a_strangers_group(postgres_url: str, kafka: dict[str, str]) -> None:
+    run_bookshop(python_of("0.3"), "begin", postgres_url)
+    with closing(Consumer(kafka | {"group.id": "books"})) as stranger:
+        topic = os.environ["SALES_TOPIC"].rpartition("/")[2]
+        stranger.commit(offsets=[TopicPartition(topic, 0, 3)], asynchronous=False)
+    assert run(postgres_url, "migrate").returncode == 0
+    with pytest.raises(AssertionError, match=r"(?s)Kafka already has a group 'books'.*start=\{0: \d\}"):
+        finish(postgres_url)
 
 
 @pytest.mark.nightly
@@ -110,6 +194,14 @@ def with_store[T](url: str, use: Callable[[Store], Awaitable[T]]) -> T:
     return asyncio.run(open_and_use())
 
 
+def contents(engine: str) -> str:
+    """Return the tables and rows of an engine. Opening a SQLite file renews its leases after a reboot."""
+    if engine.startswith("postgres"):
+        return dump(engine)
+    with closing(sqlite3.connect(engine.removeprefix("sqlite:///"))) as database:
+        return repr([database.execute(f"SELECT * FROM {table}").fetchall() for table in ("kv", "records")])
+
+
 def store(url: str, entries: dict[str, bytes]) -> None:
     puts = tuple(Put(f"bookshop/{key}", value) for key, value in entries.items())
     with_store(url, lambda opened: opened.commit(Commit(puts)))
@@ -120,20 +212,23 @@ def store(url: str, entries: dict[str, bytes]) -> None:
     ("entries", "way_forward"),
     [
         ({"format/4": b""}, "install Coterie 0.3"),
-        ({"format/5": b"", "format/release/0.3": b"0.2"}, "one minor release at a time, up to Coterie 0.4"),
+        ({"map/totals/a": b""}, "Older data needs an empty engine"),
+        ({"format/6": b""}, "a newer version"),
         (
             {"format/5": b"", "format/release/0.6": b"0.5", "format/release/0.10": b"0.9"},
             "Coterie 0.9 or 0.10",
         ),
     ],
 )
-def test_a_release_that_is_two_away_is_refused_with_the_way_forward(
+def test_data_that_is_too_old_or_too_new_is_refused_with_the_way_forward(
     tmp_path: Path, command: str, entries: dict[str, bytes], way_forward: str
 ) -> None:
     url = f"sqlite:///{tmp_path}/bookshop.db"
     store(url, entries)
+    before = contents(url)
     refused = run(url, *command.split())
     assert refused.returncode != 0
+    assert contents(url) == before
     assert way_forward in " ".join(refused.stderr.split())
 
 
@@ -148,7 +243,7 @@ def test_a_web_process_names_the_command_as_its_operators_type_it(tmp_path: Path
 
 def test_a_rollback_by_one_release_is_accepted(tmp_path: Path) -> None:
     url = f"sqlite:///{tmp_path}/bookshop.db"
-    store(url, {"format/5": b"", "format/release/0.6": b"0.5"})
+    store(url, {"format/5": b"", "format/release/0.7": b"0.6"})
     assert run(url, "migrate").returncode == 0
     assert run(url, "runs").returncode == 0
 
@@ -156,11 +251,11 @@ def test_a_rollback_by_one_release_is_accepted(tmp_path: Path) -> None:
 @pytest.mark.parametrize("command", ["migrate", "run --http=off"])
 def test_a_running_node_that_is_two_releases_behind_is_named(tmp_path: Path, command: str) -> None:
     url = f"sqlite:///{tmp_path}/bookshop.db"
-    member = {"id": "1", "name": "forgotten", "address": "", "version": "0.3.0"}
+    member = {"id": "1", "name": "forgotten", "address": "", "version": "0.4.0"}
     store(url, {"format/5": b"", "member/1": msgspec.msgpack.encode(member)})
     words = [sys.executable, "-m", "coterie", *command.split(), str(BOOKSHOP), f"--engine={url}"]
     refused = subprocess.run(words, capture_output=True, text=True, check=False, cwd=tmp_path)
-    assert "forgotten still runs Coterie 0.3.0" in refused.stderr
+    assert "forgotten still runs Coterie 0.4.0" in refused.stderr
 
 
 @pytest.mark.servers
@@ -173,8 +268,8 @@ def test_every_engine_records_the_release_and_the_previous_one_still_runs(empty:
     else:
         with running("serve", empty, old=False):
             pass
-    marker = with_store(empty, lambda opened: opened.get("bookshop/format/release/0.5"))
-    assert marker.value == b"0.4"
+    marker = with_store(empty, lambda opened: opened.get("bookshop/format/release/0.6"))
+    assert marker.value == b"0.5"
     with running("serve", empty, old=True) as node:
         pass
     assert node.returncode == 0
@@ -202,37 +297,15 @@ def test_a_check_changes_nothing_and_a_migration_is_applied_once(old: str) -> No
     finish(old)
 
 
-@pytest.mark.nightly
 @needs_postgres
-def test_a_watch_of_topics_misses_nothing_when_the_routines_are_migrated_and_restored(old: str) -> None:
-    server, _, schema = old.partition("?schema=")
-    with psycopg.connect(server) as connection:
-        [(old_routines,)] = connection.execute(
-            "SELECT string_agg(pg_get_functiondef(oid), ';') FROM pg_proc "
-            "WHERE pronamespace = %s::regnamespace AND proname IN ('poll', 'scopes_of')",
-            [schema],
-        )
-
-    async def watch_through(store: Store) -> None:
-        changes = (lambda: None, partial(run, old, "migrate"), partial(execute, old, old_routines))
-        async with store.watch("bookshop/topic/layout/") as watch, asyncio.timeout(60):
-            await anext(watch)
-            for number, change_routines in enumerate(changes):
-                await asyncio.to_thread(change_routines)
-                for key in (f"bookshop/topic/layout/{number}-{each}" for each in "abc"):
-                    await store.commit(Commit((Put(key, b""),)))
-                    while key not in {change.key for change in (await anext(watch)).changes}:
-                        pass
-
-    with_store(old, watch_through)
-
-
-@needs_postgres
-def test_the_printed_sql_gives_the_schema_of_a_new_engine(old: str) -> None:
+@pytest.mark.parametrize("release", RELEASES[:2])
+def test_the_printed_sql_gives_the_schema_of_a_new_engine(release: str, postgres_url: str) -> None:
+    old = postgres_url
+    restore(release, old)
     execute(old, run(old, "migrate", "--sql").stdout)
     new = servers.postgres_url()
     run(new, "migrate")
-    execute(old, "DROP FUNCTION choose_runs")  # A claim of the previous release may be running it.
+    execute(old, "DROP FUNCTION choose_runs")  # It stays, because another app in the schema may still call it.
     assert dump(old, "--schema-only") == dump(new, "--schema-only")
     assert run(old, "runs").returncode == 0
 
@@ -274,8 +347,8 @@ def test_two_migrations_take_turns(old: str) -> None:
         ("migrate", "UPDATE meta SET format = 99", "a newer version"),
         ("runs", "UPDATE meta SET format = 6", "install Coterie 0.3"),
         ("migrate", "UPDATE meta SET format = 6", "install Coterie 0.3"),
-        ("runs", "UPDATE meta SET routines = 2", "up to Coterie 0.4"),
-        ("migrate", "UPDATE meta SET routines = 2", "up to Coterie 0.4"),
+        ("runs", "UPDATE meta SET routines = 3", "coterie migrate"),
+        ("migrate", "INSERT INTO kv VALUES ('bookshop/format/release/0.9', '0.8', 1, 0)", "too new"),
         ("runs", "ALTER SEQUENCE version RESTART", "behind their tables"),
         ("migrate", "ALTER SEQUENCE version RESTART", "behind their tables"),
     ],

@@ -1,4 +1,4 @@
-"""Release 0.4 reads and continues runs that have failed attempts, links to children, or failed calls."""
+"""The previous release continues runs that have failed attempts, links to children, or failed calls."""
 
 from pathlib import Path
 
@@ -105,7 +105,7 @@ async def test_the_old_release_undoes_a_step_that_finished_after_the_failure(tmp
     with new.node():
         new.start_work()
         await until(lambda: new.show("pack/1")["status"] == "parked")
-    old = Program(tmp_path / "packer.py", PACKER.replace('(failed="park")', ""), old=True, COTERIE_HTTP="off")
+    old = Program(tmp_path / "packer.py", PACKER, old=True, COTERIE_HTTP="off")
     old.coterie("runs cancel", "pack/1")
     with old.node():
         await until(lambda: old.show("pack/1")["status"] == "cancelled")

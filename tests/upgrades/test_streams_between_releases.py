@@ -1,12 +1,11 @@
-"""A stream between two apps outlasts a long pause, although release 0.4 knows no heartbeats."""
+"""A stream between two apps outlasts a long pause, whichever of them runs the previous release."""
 
 import json
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
-from previous_release import environment
+from releases import environment, python
 
 pytestmark = pytest.mark.nightly
 
@@ -39,14 +38,22 @@ else:
 @pytest.mark.parametrize("old", ["provider", "caller"])
 def test_a_pause_ends_no_stream(old: str, tmp_path: Path) -> None:
     (tmp_path / "clock.py").write_text(PROGRAM)
-    command = [sys.executable, "-m", "coterie", "run", "clock.py", "--http=127.0.0.1:0", "--json"]
-    variables = environment("memory:", old=old == "provider")
+    command = [
+        python(old=old == "provider"),
+        "-m",
+        "coterie",
+        "run",
+        "clock.py",
+        "--http=127.0.0.1:0",
+        "--json",
+    ]
+    variables = environment("memory:")
     with subprocess.Popen(command, cwd=tmp_path, env=variables, stdout=subprocess.PIPE) as provider:
         try:
             assert provider.stdout is not None
             url = json.loads(provider.stdout.readline())["http"]
-            variables = environment("memory:", old=old == "caller")
-            printed = subprocess.check_output([sys.executable, "clock.py", url], cwd=tmp_path, env=variables)
+            calling = [python(old=old == "caller"), "clock.py", url]
+            printed = subprocess.check_output(calling, cwd=tmp_path, env=variables)
         finally:
             provider.kill()
     assert json.loads(printed) == [1, 2]

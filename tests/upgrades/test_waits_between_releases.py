@@ -1,10 +1,9 @@
-"""Release 0.4 knows no waits. Beside this release, it neither fails work that waits nor leaves a trace."""
+"""The previous release and this one see the same waits, and each finishes work that waited in the other."""
 
 import json
 import socket
 import sqlite3
 import subprocess
-import sys
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
@@ -12,7 +11,7 @@ from typing import Any
 
 import pytest
 from lab.servers.network import reserve_port
-from previous_release import environment
+from releases import environment, python
 from virtual import until
 
 pytestmark = pytest.mark.nightly
@@ -122,7 +121,8 @@ class Program:
         self.database = file.with_suffix(".db")
         self._file = file
         self._source = source
-        self._variables = environment(f"sqlite:///{self.database}", old=old) | variables
+        self._variables = environment(f"sqlite:///{self.database}") | variables
+        self._interpreter = python(old=old)
         file.with_name("notes.py").write_text(NOTES)
         file.with_name("notes").touch()
 
@@ -162,7 +162,7 @@ class Program:
 
     def _python(self, *arguments: str) -> list[str]:
         self._file.write_text(self._source)
-        return [sys.executable, "-B", *arguments]
+        return [self._interpreter, "-B", *arguments]
 
 
 @pytest.fixture
@@ -173,13 +173,9 @@ def address() -> Iterator[str]:
         reservation.close()
 
 
-@pytest.mark.parametrize(
-    ("old", "sign_of_the_wait"),
-    [("provider", "cannot read its result"), ("caller", "whose app cannot be reached")],
-    ids=["old provider", "old caller"],
-)
+@pytest.mark.parametrize("old", ["provider", "caller"])
 async def test_a_result_that_the_provider_cannot_read_undoes_nothing(
-    old: str, sign_of_the_wait: str, address: str, tmp_path: Path
+    old: str, address: str, tmp_path: Path
 ) -> None:
     with_a_new_field = CLEARING.replace("number: int", "number: int\n    currency: str")
     clearing = Program(tmp_path / "clearing.py", CLEARING, old=old == "provider", COTERIE_HTTP=address)
@@ -190,7 +186,7 @@ async def test_a_result_that_the_provider_cannot_read_undoes_nothing(
     def has_met_the_result() -> bool:
         transfer = bank.show("transfer/1")
         assert transfer["ended"] is None
-        return sign_of_the_wait in transfer["story"]
+        return "cannot read its result" in transfer["story"]
 
     with clearing.node():
         with bank.node():
@@ -228,7 +224,8 @@ async def test_the_old_release_shows_and_finishes_work_that_has_a_stored_wait(tm
 
     with old.node():
         assert new.diagnosis()["nodes"] == 1
-        assert "for the end of an outage: the run invite/1" in new.long_waits()
+        assert "for the end of an outage" in new.long_waits()
+        assert "and 2 more" in new.long_waits()
         assert keys_of_waits(new.database)
 
         (tmp_path / "cured").touch()

@@ -1,21 +1,22 @@
 """Finds the pending migrations of an app's engines, and applies them. Nodes never import this module.
 
-The records of the previous release have the current format, so only PostgreSQL's schema has anything to
-migrate. See decision 101.
+Records keep their format, so only PostgreSQL's schema has anything to migrate.
 """
 
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
+from functools import partial
 
-from coterie._core.cluster.members import check_releases, read_members
+from coterie._core.cluster.releases import check_nodes
 from coterie._core.engines import find_storage, load_reference
 from coterie._core.kernel.declarations import Declarations
 from coterie._core.kernel.settings.config import NodeConfig
 from coterie._core.node.default_engine import default_file, require_engine
 from coterie._core.node.engines import open_engine
-from coterie._core.ports.engine import SchemaMigrations
+from coterie._core.ports.engine import SchemaMigrations, SchemaPlan
 from coterie._core.ports.store import Commit, Store
-from coterie._core.storage.versions import markers, predates_markers, verify_markers
+from coterie._core.storage.reading import read_all
+from coterie._core.storage.versions import check_markers, markers, markers_prefix, verify_markers
 from coterie._core.system import SystemClock, SystemEntropy
 
 
@@ -23,27 +24,15 @@ async def pending_migrations(app: Declarations, config: NodeConfig) -> list[str]
     """Describe the pending migrations, and create nothing. Raises `CorruptData` as `migrate` does."""
     if not _has_engine(app, config):
         return []
-    plans = {url: await schema.plan() for url, schema in _schemas(app, config).items()}
-    pending = [description for plan in plans.values() for description in plan.descriptions]
-    store_plan = plans.get(_store_url(app, config))
-    is_missing = store_plan is not None and store_plan.is_empty
-    if not is_missing:  # Opening the engine would create it.
-        await _check_data(app, config)
-    return pending
+    await _check_data(app, config)
+    plans = [await schema.plan() for schema in _schemas(app, config).values()]
+    return [description for plan in plans for description in plan.descriptions]
 
 
 async def lacks_schema(app: Declarations, config: NodeConfig) -> bool:
     """Return whether the engine keeps its data in tables, and they have not been created yet."""
     schema = _schemas(app, config).get(_store_url(app, config))
     return schema is not None and (await schema.plan()).is_empty
-
-
-async def has_older_data(app: Declarations, config: NodeConfig) -> bool:
-    """Return whether the engine has data of the app that this release has never used."""
-    if not _has_engine(app, config) or await lacks_schema(app, config):
-        return False
-    async with _open_store(app, config) as store:
-        return store is not None and await predates_markers(store, app.name)
 
 
 async def schema_script(app: Declarations, config: NodeConfig) -> str:
@@ -55,18 +44,22 @@ async def schema_script(app: Declarations, config: NodeConfig) -> str:
 async def migrate(app: Declarations, config: NodeConfig, report: Callable[[str], object]) -> list[str]:
     """Apply the pending migrations, and return their descriptions.
 
-    Raises `CorruptData` if the data is too old or too new.
+    Changes nothing if it raises `CorruptData`, because the data is too old or too new, or
+    `InvalidConfiguration`, because a node is too old.
     """
     applied: list[str] = []
     if not _has_engine(app, config):
         return applied
+    await _check_data(app, config, report)
     for schema in _schemas(app, config).values():
         descriptions = (await schema.plan()).descriptions
         if descriptions:
             report(f"Applying {'; '.join(descriptions)}")
             await schema.apply(report)
             applied += descriptions
-    await _check_data(app, config, records_release=True)
+    async with _open_store(app, config) as store:
+        if store is not None and await verify_markers(store, app.name):
+            await store.commit(Commit(markers(app.name)))
     return applied
 
 
@@ -91,13 +84,20 @@ def _schemas(app: Declarations, config: NodeConfig) -> dict[str, SchemaMigration
     return schemas
 
 
-async def _check_data(app: Declarations, config: NodeConfig, *, records_release: bool = False) -> None:
-    """Check that this release may use the engine's data."""
-    async with _open_store(app, config) as store:
-        if store is not None and await verify_markers(store, app.name):
-            check_releases(await read_members(store, app.name))
-            if records_release:
-                await store.commit(Commit(markers(app.name)))
+async def _check_data(
+    app: Declarations, config: NodeConfig, report: Callable[[str], object] = lambda _: None
+) -> None:
+    """Check that this release may use the engine's data, and create nothing."""
+    schema = _schemas(app, config).get(_store_url(app, config))
+    plan = SchemaPlan() if schema is None else await schema.plan()
+    if schema is not None and plan.descriptions:  # The engine cannot be opened before the migration.
+        if found := await schema.read(markers_prefix(app.name)):
+            check_markers(app.name, found)
+        await check_nodes(schema.read, app.name, report)
+    elif not plan.is_empty:
+        async with _open_store(app, config) as store:
+            if store is not None and await verify_markers(store, app.name):
+                await check_nodes(partial(read_all, store), app.name, report)
 
 
 @asynccontextmanager

@@ -14,7 +14,7 @@ from coterie._core.kernel.settings.config import NodeConfig
 from coterie._core.node.default_engine import default_file
 from coterie._core.node.settings import configured, resolve
 from coterie._core.ports.engine import UPGRADE_THROUGH_0_3
-from coterie._ops.migrations import has_older_data, lacks_schema, migrate, pending_migrations
+from coterie._ops.migrations import lacks_schema, migrate, pending_migrations
 from coterie.errors import CoterieError, InvalidConfiguration, NotRunning
 
 from .project import app, db, framework
@@ -75,20 +75,12 @@ async def _migrate_engine(pending: set[str], verbosity: int) -> None:
     named = _named_settings()
     config = configured(app, named)
     file = default_file(app, config)
-    # The engine cannot refuse data of 0.2 that is still in the file which was then the default.
+    # The engine cannot refuse data of the old format if that is in a file which used to be the default.
     leaves_file_behind = config.engine != named.engine and file.exists()
-    is_from_0_2 = "0003_engine" in pending and "0001_initial" not in pending
-    if is_from_0_2 and (leaves_file_behind or await lacks_schema(app, config)):
+    has_old_format = "0003_engine" in pending and "0001_initial" not in pending
+    if has_old_format and (leaves_file_behind or await lacks_schema(app, config)):
         raise InvalidConfiguration(
             f"this database was last migrated by Coterie 0.2, which by default kept its runs in {file}",
             hint=UPGRADE_THROUGH_0_3,
-        )
-    # Only PostgreSQL's schema shows that data is of 0.3. With other engines, Django's migrations do.
-    is_from_0_3 = "0005_not_dumped" in pending and "0003_engine" not in pending
-    if is_from_0_3 and await has_older_data(app, config):
-        raise InvalidConfiguration(
-            "this database was last migrated by Coterie 0.3. Nothing was changed",
-            hint="install Coterie 0.4, run Django's own `python manage.py migrate`, and replace all "
-            "processes. Then install this release",
         )
     await migrate(app, config, report)

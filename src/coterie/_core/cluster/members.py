@@ -1,18 +1,12 @@
 """The records of the cluster's members, and the view that a node builds from them. No I/O."""
 
 import enum
-from collections.abc import Iterable
 from typing import Any
 
 import msgspec
 
-from ..errors import InvalidConfiguration
 from ..kernel.runtime import Runtime
-from ..ports.engine import skipped_release_hint
-from ..ports.store import Change, ChangeBatch, Store
-from ..storage.reading import read_all
-from ..storage.versions import release_of
-from ..version import PREVIOUS_RELEASE, __version__
+from ..ports.store import Change, ChangeBatch
 
 
 class MemberState(enum.StrEnum):
@@ -167,28 +161,17 @@ def members_of(runtime: Runtime) -> list[Member]:
     return sorted(members, key=lambda member: (member.name, member.id))
 
 
-async def read_members(store: Store, app: str) -> list[Member]:
-    """Return the members of an app, for a caller that has no runtime."""
-    return [_decode(entry.value) for entry in await read_all(store, f"{app}/member/")]
+def members_prefix(app: str) -> str:
+    """Return the prefix of the members' records."""
+    return f"{app}/member/"
 
 
-def check_releases(members: Iterable[Member]) -> None:
-    """Raise `InvalidConfiguration` if a member runs a release of Coterie that is too old for this one."""
-    for member in members:
-        if member.version and release_of(member.version) < release_of(PREVIOUS_RELEASE):
-            raise InvalidConfiguration(
-                f"the node {member.name} still runs Coterie {member.version}, which cannot run beside "
-                f"Coterie {__version__}",
-                hint=skipped_release_hint(),
-            )
-
-
-_decode = msgspec.msgpack.Decoder(Member).decode
+decode_member = msgspec.msgpack.Decoder(Member).decode
 
 
 def _read(change: Change) -> Member | None:
     """Decode a member record. Return None if the member has left or its record cannot be decoded."""
     try:
-        return None if change.value is None else _decode(change.value)
+        return None if change.value is None else decode_member(change.value)
     except msgspec.DecodeError, UnicodeDecodeError:
         return None

@@ -31,7 +31,7 @@ _canonical = msgspec.msgpack.Encoder(enc_hook=encode_hook, order="deterministic"
 DIGEST_CHOOSER: ContextVar[Callable[[object, Callable[[object], bytes]], bytes] | None] = ContextVar(
     "coterie_digest_chooser", default=None
 )
-"""Lets code replay a journal in which the previous release digested some values differently.
+"""Lets code replay a journal in which an earlier release digested some values differently.
 
 The function gets a value as dicts and lists, and a function that digests such data. It returns the digest.
 """

@@ -7,11 +7,10 @@ from typing import Protocol, runtime_checkable
 import msgspec
 
 from ..errors import CorruptData
-from ..version import PREVIOUS_RELEASE
 from .clock import Clock
 from .entropy import Entropy
 from .log import Log, LogGuarantees
-from .store import Store, StoreGuarantees
+from .store import Entry, Store, StoreGuarantees
 from .usage import ConnectionUsage
 from .wire import WireGuarantees
 
@@ -185,10 +184,14 @@ class SchemaPlan(msgspec.Struct, frozen=True):
 
 
 class SchemaMigrations(Protocol):
-    """Migrates an engine's own tables. Both methods raise `CorruptData` for an unknown format."""
+    """Migrates an engine's own tables. `plan` and `apply` raise `CorruptData` for an unknown format."""
 
     async def plan(self) -> SchemaPlan:
         """Return the pending migrations, and change nothing."""
+        ...
+
+    async def read(self, prefix: str) -> list[Entry]:
+        """Return the Store's entries below `prefix`. It is called only while a migration is pending."""
         ...
 
     async def apply(self, report: Callable[[str], object]) -> None:
@@ -198,16 +201,8 @@ class SchemaMigrations(Protocol):
 
 UPGRADE_THROUGH_0_3 = (
     "for data of Coterie 0.2, stop the app, install Coterie 0.3, and run `coterie migrate TARGET` and your "
-    "project's own migrations. Then do the same with each later release. Older data needs an empty engine"
+    "project's own migrations. Then install this release, and do the same. Older data needs an empty engine"
 )
-
-
-def skipped_release_hint() -> str:
-    """Say what to do with data or nodes that are more than one release behind."""
-    return (
-        f"upgrade one minor release at a time, up to Coterie {PREVIOUS_RELEASE}: for each, run `coterie "
-        "migrate TARGET` and your project's own migrations, and replace all processes. Then install this one"
-    )
 
 
 def format_hint(found: int, *, current: int) -> str:

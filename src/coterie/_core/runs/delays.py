@@ -23,11 +23,11 @@ class Delay(NamedTuple):
     attempt: int
     """The number of the step's next attempt."""
     is_backoff: bool = True
-    """False only in the entries of release 0.4 for a blocked replay."""
+    """Unused. Stored entries have a value at this place."""
 
 
 class DelayedStep(NamedTuple):
-    """A step that is not making progress. Release 0.4 records no failed attempts."""
+    """A step that is not making progress. Older entries have no failed attempts."""
 
     position: str
     delay: Delay
@@ -47,7 +47,6 @@ def put_delay(
     runs: Runs, run: RunRecord, position: str, delay: Delay, attempts: tuple[FailedAttempt, ...]
 ) -> Put:
     """Return the write that stores the delay of the step at `position`, and its failed attempts."""
-    # Release 0.4 could not read a `Delay` with a further field, but ignores the record's result.
     return Put(_prefix(runs, run) + position, encode(StepRecord("delay", encode(attempts), encode(delay))))
 
 
@@ -65,9 +64,8 @@ async def read_delays(runs: Runs, run: RunRecord, *, limit: int) -> list[Delayed
 
 
 async def backoff_keys(runs: Runs, run: RunRecord) -> list[str]:
-    """Return the keys of the delays that are backoffs."""
-    entries = await read_all(runs.store, _prefix(runs, run))
-    return [entry.key for entry in entries if _read(read_record(entry.value).detail).is_backoff]
+    """Return the keys of the delays."""
+    return [entry.key for entry in await read_all(runs.store, _prefix(runs, run))]
 
 
 async def end_backoffs(runs: Runs, run: RunRecord) -> bool:

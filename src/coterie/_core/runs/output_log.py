@@ -54,7 +54,7 @@ class OutputState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     open: tuple[tuple[str, str], ...] = ()
     """The pairs of output and step whose items must be retracted if the step turns out to have no record."""
     dropped: int = 0
-    """The id of the last item that was deleted. Only a retry under release 0.2 did that."""
+    """The id of the last item that was deleted. Only older logs have deleted items."""
     archive: bytes = b""
     """All items, as a payload, once the run has ended."""
 

@@ -39,7 +39,7 @@ class RemoteWait(NamedTuple):
     began: float
     cancelled_at: float | None = None
     state: str = ""
-    """Only release 0.4 uses this. The step's `Stall` has replaced it."""
+    """Unused. Stored entries have a value at this place."""
 
 
 _read = record_decoder(RemoteWait, "the wait for a remote run")

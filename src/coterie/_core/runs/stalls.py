@@ -1,8 +1,8 @@
 """Stores what the steps of a run wait for, and finds the runs that have waited longest.
 
 A stall is an entry in its run's journal, so it outlasts the owner and is deleted with the journal. The same
-commit writes an entry to an index, which is sorted by cause and then by age. Release 0.4 knows nothing of the
-index, so an index entry counts only if the journal confirms it, and readers delete the others.
+commit writes an entry to an index, which is sorted by cause and then by age. A journal can be deleted without
+its index entries, so an index entry counts only if the journal confirms it, and readers delete the others.
 """
 
 import asyncio
@@ -358,7 +358,7 @@ async def _confirmed(runs: Runs, indexed: Entry) -> Stall | None:
     if entry is not None:
         stall = _stall_in(entry)
         if indexed.key == _index_key(runs, path, key.rpartition(_FOLDER)[2], stall):
-            stored = await runs.get(path)  # Release 0.4 parks a run without deleting its stalls.
+            stored = await runs.get(path)  # In older data, a parked run may still have stalls.
             return None if stored is None or stored.run.is_settled else stall
     with suppress(CoterieError):  # The login may be read-only.
         await runs.store.commit(Commit((), (indexed.key,), (Check(indexed.key, indexed.version),)))

@@ -153,7 +153,7 @@ def _row(hook: PayloadHook, name: str, content: object, ordered_by: str, subject
 def time_in(token: str) -> float | None:
     """Return when a row was written. The token holds that, so that the table needs no new column.
 
-    The tokens of release 0.4 are only random.
+    The tokens of older rows are only random.
     """
     return int(token[1:11]) if token.startswith("t") else None
 

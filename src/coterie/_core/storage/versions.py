@@ -1,22 +1,22 @@
 """The keys that describe an app's stored data: its format, its releases, and whether it was copied here.
 
-Each release of Coterie from 0.5 on leaves a marker, whose value is the oldest release that may run beside it.
+A release leaves a marker, whose value is the oldest release that may run beside it. Older data has none.
 """
 
 import re
+from collections.abc import Sequence
 
 from ..errors import CorruptData
-from ..ports.engine import format_hint, skipped_release_hint
+from ..ports.engine import format_hint
 from ..ports.store import Commit, Entry, Put, Store
 from ..version import PREVIOUS_RELEASE, __version__
 
 FORMAT = 5
 """The version of the storage format. It stays, because the previous release must be able to run."""
 _MIGRATING = "-migrating"
-"""The suffix of the marker that an interrupted migration of release 0.3 leaves behind."""
+"""The suffix of the marker that an interrupted migration to this format leaves behind."""
 _RELEASES = "release/"
-"""The folder of the releases' markers. It sorts after the format's marker, which is all that 0.4 reads."""
-_WITHOUT_MARKER = "0.4"
+"""The folder of the releases' markers. It sorts after the format's marker."""
 
 
 def release_of(version: str) -> tuple[int, ...]:
@@ -54,34 +54,30 @@ async def verify_markers(store: Store, app: str) -> bool:
         if not (await store.scan(f"{app}/", limit=1)).entries:
             return False
         found = (await store.scan(prefix)).entries  # Another process may have just written them.
-    # Coterie 0.1 wrote no marker.
-    stored_format = int(found[0].key.removeprefix(prefix).removesuffix(_MIGRATING)) if found else 1
-    if stored_format != FORMAT:
-        raise _wrong_format(app, stored_format)
-    _check_releases(app, [each for each in found if each.key.startswith(prefix + _RELEASES)])
+    check_markers(app, found)
     return True
 
 
-async def predates_markers(store: Store, app: str) -> bool:
-    """Return whether the app has data that only releases before 0.5 have used."""
-    has_marker = bool((await store.scan(markers_prefix(app) + _RELEASES, limit=1)).entries)
-    return not has_marker and await verify_markers(store, app)
+def check_markers(app: str, found: Sequence[Entry]) -> None:
+    """Raise `CorruptData` if this release must not use the data that has these markers."""
+    prefix = markers_prefix(app)
+    # The first format had no marker.
+    stored_format = int(found[0].key.removeprefix(prefix).removesuffix(_MIGRATING)) if found else 1
+    if stored_format != FORMAT:
+        raise _wrong_format(app, stored_format)
+    releases = (each for each in found if each.key.startswith(prefix + _RELEASES))
+    oldest_allowed = {each.key.rpartition("/")[2]: each.value.decode() for each in releases}
+    if oldest_allowed:
+        newest = max(oldest_allowed, key=release_of)
+        _check_release(app, newest, oldest_allowed[newest])
 
 
-def _check_releases(app: str, found: list[Entry]) -> None:
-    oldest_allowed = {release_of(each.key.rpartition("/")[2]): each.value.decode() for each in found}
-    newest = max(oldest_allowed, default=release_of(_WITHOUT_MARKER))
-    used_by = f"the data of the app {app!r} was last used by Coterie {_name_of(newest)}"
-    if newest < release_of(PREVIOUS_RELEASE):
+def _check_release(app: str, release: str, oldest_allowed: str) -> None:
+    if release_of(__version__) < release_of(oldest_allowed):
         raise CorruptData(
-            f"{used_by}, which is too old for Coterie {__version__}. Nothing was changed",
-            hint=skipped_release_hint(),
-        )
-    required = oldest_allowed.get(newest, "")
-    if release_of(__version__) < release_of(required):
-        raise CorruptData(
-            f"{used_by}, which is too new for Coterie {__version__}. Nothing was changed",
-            hint=f"install Coterie {required} or {_name_of(newest)}. A rollback can go back only one release",
+            f"the data of the app {app!r} was last used by Coterie {release}, which is too new for Coterie "
+            f"{__version__}. Nothing was changed",
+            hint=f"install Coterie {oldest_allowed} or {release}. A rollback can go back only one release",
         )
 
 

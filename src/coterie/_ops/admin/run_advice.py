@@ -112,7 +112,7 @@ async def _ways_forward(runs: Runs, inspected: Inspection) -> list[RunAction]:
     elif run.status in {Status.PARKED, Status.FAILED}:
         point = _retry_point(inspected) if run.status is Status.PARKED else ""
         actions.append(_retry_action(runs, run, f"fix the cause, then retry it{point}"))
-    elif run.status is Status.RETRYING or (delay is not None and delay.is_backoff):
+    elif run.status is Status.RETRYING or delay is not None:
         actions.append(_retry_action(runs, run, "make the next attempt now"))
     elif run.status is Status.WAITING and await read_stalls(runs, run):
         actions.append(RunAction("retry", "ask the other app again now"))

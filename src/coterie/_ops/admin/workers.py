@@ -108,7 +108,7 @@ def serves_queue_of(member: Member, run: RunRecord) -> bool:
         return member.serves(queue)
     if member.worker is not None:
         return queue in member.worker.queues
-    return run.workflow in member.workflows  # Test clusters and release 0.3 announce no worker.
+    return run.workflow in member.workflows  # Test clusters announce no worker.
 
 
 async def unserved_queues(runs: Runs, members: Sequence[Member]) -> list[UnservedQueue]:

@@ -17,6 +17,8 @@ def migrate_command(program: CliProgram, *, check: bool = False, sql: bool = Fal
     """Migrate the stored data of TARGET to this version of Coterie.
 
     Run it before you replace any process. The nodes of the previous release keep working during and after it.
+    Data of earlier releases is migrated in one step, once their nodes have stopped.
+
     If the command is interrupted, run it again. It does nothing if the data is up to date.
 
     Options:

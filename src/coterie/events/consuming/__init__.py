@@ -10,7 +10,7 @@ Start with `delivery`, which is the path of one event. `consumer` puts these par
     shared_commits   combines the transactions of many handler calls into one commit
     checkpoints      saves the group's progress in the Store
     parked           keeps the journal of a dead letter for its replay
-    old_digests      recognizes what release 0.4 has recorded about an event
+    old_digests      recognizes what older journals have recorded about an event
     replays          brings the dead letters of an external topic back to their group
 
 `reading` is separate: it follows a topic without a group. See docs/decisions 15 (progress) and 54 (order).

@@ -1,9 +1,7 @@
-"""Lets a handler continue a journal of release 0.4, where `Event.attempt` was a part of an event's digest.
+"""Lets a handler continue an older journal, in which `Event.attempt` was a part of an event's digest.
 
-A record that 0.4 wrote in a first attempt matches anyway, because digests leave out default values. For any
+A record of a first attempt matches anyway, because digests leave out default values. For any
 other attempt, this module finds the number with which the recorded digest was computed.
-
-Delete it together with `DIGEST_CHOOSER` once 0.4 is no longer the previous release.
 """
 
 from collections.abc import Callable, Generator, Sequence
@@ -19,7 +17,7 @@ _USUAL_RETRIES = range(2, 11)
 
 @contextmanager
 def matching_old_digests(records: Sequence[Record], attempt: int) -> Generator[None]:
-    """Inside the `with` block, give an operation the digest that 0.4 has recorded for it, if there is one."""
+    """Inside the `with` block, give an operation its older digest, if the journal has that."""
     with DIGEST_CHOOSER.set(_OldDigests(records, attempt).choose if records else None):
         yield
 
@@ -41,7 +39,7 @@ class _OldDigests:
         return next((each for each in old.values() if each in self._recorded), usual)
 
     def _numbered(self, data: object, attempt: int) -> object:
-        """Return `data` as 0.4 saw it in this attempt."""
+        """Return `data` as an older journal has digested it in this attempt."""
         if isinstance(data, bytes) and data in self._by_attempt:
             return self._by_attempt[data][attempt]
         if isinstance(data, list):

@@ -69,13 +69,13 @@ class Cursor(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, g
     batches: tuple[tuple[int, ...], ...] = ()
     """The offsets of each batch that must be retried as a whole, because it may have had an effect."""
     waiting: int = 0
-    """Only release 0.4 uses this. `stall` has replaced it."""
+    """Unused. Stored cursors have a value at this place."""
     has_run: bool = False
     """Whether a consumer has started here, with no key still waiting for events in the parent partition."""
     marks: tuple[Mark, ...] = ()
     """Fingerprints of records that were read, to detect that the partition was recreated or restored."""
     topic_id: str | None = None
-    """The id of the external topic that has these offsets, or "" for the app's own Log. None before 0.4."""
+    """The id of the external topic with these offsets, or "" for the app's own Log. None in older cursors."""
     stall: Stall | None = None
     """What the event that has waited longest without using attempts is waiting for."""
 

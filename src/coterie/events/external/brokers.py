@@ -26,7 +26,7 @@ from ..publishing.publisher import Publisher
 from ..topic import BaseTopic, Subscription, Topics
 from .consumer_groups import GroupMember
 from .log import ExternalLog
-from .upgrade import refuse_private_groups
+from .upgrade import adopt_private_groups, check_private_groups
 
 _log = logging.getLogger("coterie.topics")
 
@@ -163,7 +163,7 @@ class Brokers:
 
     async def _check_group(self, member: GroupMember) -> None:
         await member.group.committed((min(member.topics), 0))  # This fails without rights on the group.
-        await refuse_private_groups(self._runtime, member)
+        await check_private_groups(self._runtime, member)
 
     async def _prepare(self, member: GroupMember) -> None:
         await asyncio.gather(*(each.log.describe() for each in member.topics.values()))
@@ -187,6 +187,7 @@ class Brokers:
         self._prepared.discard(member)
         if not is_starting and not member.has_joined:
             await self._prepare(member)
+        await adopt_private_groups(self._runtime, member)
         try:
             await member.run(groups)
         except (InvalidConfiguration, PermissionDenied) as error:

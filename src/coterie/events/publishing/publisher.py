@@ -396,7 +396,7 @@ class Publisher:
         cursor = replace(saved, marks=())
         if found is None or not found.is_foreign:
             return cursor
-        # Release 0.3 did not mark its copies, which lag behind the cursor.
+        # The copies of an older cursor are not marked, and lag behind it.
         if saved.topic_id is None and saved.has_run and found.offset <= saved.committed:
             return cursor
         return cursor.moved_to(found.offset)

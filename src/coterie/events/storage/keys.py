@@ -13,7 +13,7 @@ resolved/<topic>/<partition>/...        dead letters that were replayed or dropp
 replay/<group>/<topic>/<partition>/...  replayed dead letters of an external topic, until they are handled
 replayed/<group>/<topic>/<partition>    rewritten with each such replay, to wake the consumer
 broker/<topic>                          the last known number of partitions of an external topic
-adopted/<group>/<topic>                 marks a private group of 0.3 that has become the broker's group
+adopted/<group>/<topic>                 in older data, marks a private group that is now the broker's
 writer/<topic>                          the secret that signs the headers of this app in an external topic
 """
 
@@ -60,7 +60,7 @@ class TopicKeys(GroupKeys):
         return f"{self.replay_signals}{unit}/{partition:04}"
 
     def adopted(self, unit: str) -> str:
-        """Return the key that says that release 0.4 has made a private group of 0.3 the broker's group."""
+        """Return the key that says, in older data, that a private group has become the broker's group."""
         return f"{self.all}adopted/{unit}"
 
     def broker(self, topic: str) -> str:

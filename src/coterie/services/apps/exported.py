@@ -57,8 +57,7 @@ class RunReport(msgspec.Struct, frozen=True):
 
     @property
     def has_ended(self) -> bool:
-        # Release 0.4 sends a problem with a run that has succeeded if that node cannot read the result.
-        return self.result is not None or (self.problem is not None and self.status != Status.DONE)
+        return self.result is not None or self.problem is not None
 
 
 class ExportedRuns[A]:

@@ -177,9 +177,9 @@ def _needs_time(scope: Execution, binding: ServiceBinding, method: MethodSpec, k
     """Return whether the callee deduplicates a call only by its idempotency key, which expires."""
     if not method.is_harmless:
         return key is not None or binding.is_foreign
-    # Release 0.3 believed the caller's copy of a foreign method, so its journals lack the time.
-    is_of_0_3 = scope.will_replay(f"call {method.target}") and not scope.will_replay(_time_of(method))
-    return bool(binding.provider) and not is_of_0_3
+    # Older journals lack the time if the caller's copy of a foreign method said that it needs none.
+    lacks_time = scope.will_replay(f"call {method.target}") and not scope.will_replay(_time_of(method))
+    return bool(binding.provider) and not lacks_time
 
 
 def _time_of(method: MethodSpec) -> str:

@@ -21,9 +21,10 @@ import asyncpg
 
 from ...errors import InvalidConfiguration, Outcome, PermissionDenied, Unavailable
 from ...ports.engine import SchemaPlan
+from ...ports.store import Entry
 from .config import PostgresConfig
 from .connection import connect, error_of
-from .schema import check_release, check_sequences, lock_key
+from .schema import check_format, check_sequences, lock_key
 from .scripts import ROUTINES_REVISION, in_schema, read_routines, read_script
 
 # The roles of the nodes need a new table as they need `kv`. Some databases do not give EXECUTE to PUBLIC, so
@@ -44,6 +45,12 @@ DO $grant$ DECLARE v record; BEGIN
       CASE v.grantee WHEN 0 THEN 'PUBLIC' ELSE v.grantee::regrole::text END);
   END LOOP;
 END $grant$;
+"""
+_LIVE_ENTRIES = """
+SELECT key, value, version, lease FROM coterie.kv
+WHERE key >= $1 AND key < $1 || chr(1114111)
+  AND (lease = 0 OR EXISTS (SELECT FROM coterie.leases WHERE id = lease AND ends > now()))
+ORDER BY key
 """
 _TABLE = re.compile(r"CREATE TABLE IF NOT EXISTS ([\w.]+)")
 _ROUTINE = re.compile(r"^CREATE (FUNCTION|PROCEDURE|VIEW) coterie\.(\w+)", re.MULTILINE)
@@ -90,6 +97,11 @@ class PostgresMigrations:
         async with self._connected() as connection:
             return await self._plan(connection)
 
+    async def read(self, prefix: str) -> list[Entry]:
+        async with self._connected() as connection:
+            rows = await connection.fetch(in_schema(_LIVE_ENTRIES, self._config.schema), prefix)
+        return [Entry(*row) for row in rows]
+
     async def apply(self, report: Callable[[str], object]) -> None:
         async with self._connected() as connection, self._connected() as observer:
             if not (await self._plan(connection)).sql:
@@ -108,7 +120,7 @@ class PostgresMigrations:
         if not await connection.fetchval("SELECT to_regclass($1) IS NOT NULL", f"{schema}.meta"):
             return SchemaPlan(is_empty=True)
         meta = await connection.fetchrow(f"SELECT * FROM {schema}.meta")
-        check_release(self._config, meta)
+        check_format(self._config, meta)
         await check_sequences(self._config, connection.fetch)
         if meta["routines"] >= ROUTINES_REVISION:
             return SchemaPlan()

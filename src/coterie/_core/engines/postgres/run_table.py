@@ -35,7 +35,7 @@ from .database import AdHocQuery, PostgresDatabase
 from .operations import ClaimOperation
 from .poller import Poller
 from .run_search import COUNT_UP_TO, LATEST, SAMPLE, Search
-from .scripts import HAS_PARENT_REVISION, in_schema
+from .scripts import in_schema
 from .store import PostgresStore
 
 _CLAIMED = """
@@ -198,7 +198,6 @@ class PostgresRunTable:
         return int(count)
 
     async def find(self, wanted: RowFilter, *, limit: int) -> list[RunRow]:
-        wanted = await self._supported(wanted)
         if wanted.top_level:
             return await self._find_top_level(wanted, limit)
         return await self._find(Search(wanted), limit)
@@ -215,21 +214,14 @@ class PostgresRunTable:
     async def _find(self, search: Search, limit: int) -> list[RunRow]:
         return [RunRow(*row) for row in await self._search(search.find(limit), *search.values)]
 
-    async def _supported(self, wanted: RowFilter) -> RowFilter:
-        """Leave out the condition whose column is missing until the schema has been migrated."""
-        if not wanted.top_level:
-            return wanted
-        [[revision]] = await self._database.query("SELECT routines FROM coterie.meta")
-        return wanted._replace(top_level=revision >= HAS_PARENT_REVISION)
-
     async def count(self, wanted: RowFilter, *, by_queue: bool = False) -> list[tuple[str, str, int]]:
-        search = Search(await self._supported(wanted))
+        search = Search(wanted)
         if by_queue:
             return await self._search(search.count_by_queue(), *search.values)
         return await self._search(search.count(), *search.values)
 
     async def count_by_time(self, wanted: RowFilter, step_s: int) -> list[tuple[int, str, int]]:
-        search = Search(await self._supported(wanted))
+        search = Search(wanted)
         return await self._search(search.count_by_time(step_s), *search.values)
 
     async def count_roughly(self, app: str, status: str, *, exact_below: int) -> dict[str, int]:
@@ -241,7 +233,7 @@ class PostgresRunTable:
         return counts
 
     async def errors(self, wanted: RowFilter) -> list[ErrorGroup]:
-        search = Search(await self._supported(wanted))
+        search = Search(wanted)
         return [ErrorGroup(*row) for row in await self._search(search.errors(), *search.values)]
 
     async def latest(self, app: str, status: str, *, per_task: int) -> list[RunRow]:

@@ -4,12 +4,11 @@ from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 
 from ...errors import CorruptData, InvalidConfiguration
-from ...ports.engine import format_hint, skipped_release_hint
-from ...version import PREVIOUS_RELEASE
+from ...ports.engine import format_hint
 from .config import PostgresConfig
 from .database import PostgresDatabase
 from .guarantees import DurabilitySettings
-from .scripts import FORMAT, MIN_ROUTINES_REVISION, PREVIOUS_REVISION, in_schema, read_routines, read_script
+from .scripts import FORMAT, MIN_ROUTINES_REVISION, in_schema, read_routines, read_script
 
 _SETTINGS = """
 SELECT current_setting('server_version_num')::int AS version, current_setting('server_encoding') AS encoding,
@@ -89,7 +88,7 @@ async def prepare(database: PostgresDatabase, deadline: float) -> None:
     if not made:
         await database.execute(_creation_script(config.schema), deadline)
     [meta] = await database.query("SELECT * FROM coterie.meta")
-    check_release(config, meta)
+    check_format(config, meta)
     if meta["routines"] < MIN_ROUTINES_REVISION:
         raise CorruptData(
             f"the stored procedures in the schema {config.schema} of {config.server_name} must have at least "
@@ -104,19 +103,14 @@ async def prepare(database: PostgresDatabase, deadline: float) -> None:
         await database.execute(in_schema(script, config.schema), deadline)
 
 
-def check_release(config: PostgresConfig, meta: Mapping[str, int]) -> None:
+def check_format(config: PostgresConfig, meta: Mapping[str, int]) -> None:
     """Raise `CorruptData` if the row of `meta` shows a schema that this release cannot even migrate."""
-    schema = f"the schema {config.schema} of {config.server_name}"
     if meta["format"] != FORMAT:
+        schema = f"the schema {config.schema} of {config.server_name}"
         raise CorruptData(
             f"{schema} was written by another version of Coterie (format {meta['format']}, "
             f"this version reads format {FORMAT}). Nothing was changed",
             hint=format_hint(meta["format"], current=FORMAT),
-        )
-    if meta["routines"] < PREVIOUS_REVISION:
-        raise CorruptData(
-            f"{schema} was last migrated by a release before Coterie {PREVIOUS_RELEASE}. Nothing was changed",
-            hint=skipped_release_hint(),
         )
 
 

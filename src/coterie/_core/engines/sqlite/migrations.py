@@ -3,17 +3,21 @@
 from collections.abc import Callable
 
 from ...ports.engine import SchemaPlan
+from ...ports.store import Entry
 from .config import SqliteConfig
 
 
 class SqliteMigrations:
-    """Implements `SchemaMigrations`. The tables have not changed since the previous release."""
+    """Implements `SchemaMigrations`. The tables have never changed."""
 
     def __init__(self, url: str) -> None:
         self._path = SqliteConfig.from_url(url).path
 
     async def plan(self) -> SchemaPlan:
         return SchemaPlan(is_empty=not self._path.exists())
+
+    async def read(self, prefix: str) -> list[Entry]:
+        raise NotImplementedError  # No migration is ever pending.
 
     async def apply(self, report: Callable[[str], object]) -> None:
         """Do nothing, because no migration is ever pending."""

@@ -88,9 +88,7 @@ class CentreRoute(CentreOnly):
         link = self._edge._current_connection()
         if self._gateways is None:
             self._gateways = Gateways(self._runtime.config.of(EdgeSettings))
-        timeout_s = max(
-            min(request.timeout_s, link.max_timeout_s), 0.001
-        )  # Release 0.3 refuses a longer one.
+        timeout_s = max(min(request.timeout_s, link.max_timeout_s), 0.001)
         headers = {**request.headers, "coterie-timeout": f"{timeout_s:.3f}"}
         return await self._gateways.post(link, request.path, request.body, headers, request.timeout_s)
 

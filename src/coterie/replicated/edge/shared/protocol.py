@@ -102,7 +102,7 @@ class EdgeWelcome(EdgeMessage, frozen=True):
     time_s: Annotated[int, Meta(ge=0, le=2**37)]
     doubt_s: Annotated[int, Meta(ge=0, le=2**37)] = 0
     max_timeout_s: Annotated[float, Meta(gt=0)] = SILENCE_S
-    """The gateway refuses a call whose `Coterie-Timeout` is above this."""
+    """The longest `Coterie-Timeout` that the gateway allows."""
 
 
 class EdgePing(EdgeMessage, frozen=True, tag=0):

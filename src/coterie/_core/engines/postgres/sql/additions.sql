@@ -1,4 +1,4 @@
--- What `coterie migrate` adds to the tables of the previous release. tables.sql must have the same.
+-- What `coterie migrate` adds to the tables of any earlier release. tables.sql must have the same.
 --
 -- Each statement runs by itself while nodes are working, and runs again after an interruption. So write only:
 --
@@ -7,7 +7,7 @@
 --     CREATE INDEX CONCURRENTLY IF NOT EXISTS name ON coterie.run_rows (...);
 --
 -- The index of a new table needs no CONCURRENTLY, which would wait for all open transactions.
--- After a release, delete the statements.
+-- Never delete a statement: an upgrade may skip releases.
 
 CREATE TABLE IF NOT EXISTS coterie.full_keys (
   holder text COLLATE "C",

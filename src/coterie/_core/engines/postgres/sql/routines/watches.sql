@@ -72,7 +72,7 @@ BEGIN
       FROM coterie.marks WHERE pruned ORDER BY at DESC LIMIT 1), false),
     'epoch', (SELECT concat_ws(' ', pg_postmaster_start_time(), tableoid, id) FROM coterie.epoch WHERE one),
     'prunable', coterie.is_prunable(),
-    'has_topic_scopes', true,  -- See scopes_of. The routines of release 0.4 do not say this.
+    'has_topic_scopes', true,  -- Older nodes subscribe to fewer keys if they see this.
     'subscriptions', (
       SELECT coalesce(json_object_agg(prefix, ARRAY[id, date_part('epoch', ends - now())::int]), '{}')
       FROM coterie.subscriptions WHERE prefix = ANY (p_scopes))
