@@ -1,11 +1,12 @@
 """Parses the parts that most engine URLs share: a list of servers, a login and certificates."""
 
-import re
 import ssl
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Annotated, Any
 from urllib.parse import SplitResult, unquote
 
+from coterie._core.ports.addresses import join_address, split_address
 from coterie._core.ranges import StringPattern, check_fields
 from coterie.errors import InvalidConfiguration
 
@@ -16,9 +17,6 @@ CERTIFICATES = ("ca_file", "cert_file", "key_file")
 
 
 Prefix = Annotated[str, StringPattern(r"[A-Za-z0-9-]{1,32}", "up to 32 letters, digits and dashes")]
-
-
-_SERVER = re.compile(r"(?:\[[0-9a-fA-F:.]+\]|[^\[\]:,/@\s]+)(:[1-9][0-9]{0,4})?")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -58,23 +56,17 @@ class ClientConfig:
 
 def servers_of(parts: SplitResult, port: int) -> tuple[str, ...]:
     """Return `host:port` of each server that a URL lists, where `port` is the default."""
-    servers = []
-    for server in parts.netloc.rpartition("@")[2].split(","):
-        found = _SERVER.fullmatch(server)
-        if not found or not _is_host_name(server.removesuffix(found[1] or "")):
-            problem = "the URL must name a server"
-            if server:
-                problem = "the URL contains an invalid server address"
-            raise InvalidConfiguration(problem, hint=f"write {parts.scheme}://host:{port},host:{port}")
-        servers.append(server if found[1] else f"{server}:{port}")
-    return tuple(servers)
+    servers = parts.netloc.rpartition("@")[2].split(",")
+    return tuple(_checked_server(server, parts.scheme, port) for server in servers)
 
 
-def _is_host_name(host: str) -> bool:
-    try:
-        return bool(host.encode("idna"))
-    except UnicodeError:
-        return False
+def _checked_server(server: str, scheme: str, default_port: int) -> str:
+    with suppress(ValueError):
+        host, port = split_address(server, default_port=default_port)
+        if port:  # No server listens on port 0.
+            return join_address(host, port)
+    problem = "the URL contains an invalid server address" if server else "the URL must name a server"
+    raise InvalidConfiguration(problem, hint=f"write {scheme}://host:{default_port},host:{default_port}")
 
 
 def login_of(parts: SplitResult) -> dict[str, Any]:

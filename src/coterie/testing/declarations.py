@@ -6,7 +6,7 @@ None of the declared functions runs outside the simulator.
 import inspect
 import re
 from collections.abc import Callable, Generator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from datetime import timedelta
 from functools import partial
 from typing import Any, overload
@@ -15,6 +15,7 @@ import msgspec
 
 from coterie import App
 from coterie._core.codec.annotations import signature_of
+from coterie._core.ports.addresses import split_address
 from coterie._core.ports.context import CURRENT, Call, current
 from coterie._core.ranges import Range, in_seconds
 from coterie._ops.http.request import ASGIApp
@@ -220,8 +221,11 @@ class Simulation:
         simulator refuses or delays some requests, and drops some responses. Promises can read the stand-in's
         global variables, and see its changes to them.
         """
-        found = re.fullmatch(r"(?!localhost\b)([a-z][a-z0-9.-]*)(?::(\d{1,5}))?", host.lower())
-        if found is None or found[1] in self._declared.stand_ins:
+        name = ""
+        port = 0
+        with suppress(ValueError):
+            name, port = split_address(host.lower(), default_port=0)
+        if not re.fullmatch(r"(?!localhost\b)[a-z][a-z0-9.-]*", name) or name in self._declared.stand_ins:
             raise InvalidConfiguration(
                 f"Simulation.outside cannot stand in for {host!r}",
                 hint='name each host once, as "api.example.com" or "billing:8080"; not a URL, nor localhost',
@@ -234,9 +238,7 @@ class Simulation:
                     f"the stand-in for {host} must be an ASGI app, or a `def` that returns one"
                 )
             make = (lambda: given) if _required_arguments(served) else given
-            self._declared.stand_ins[found[1]] = OutsideSystem(
-                make=make, ports=(int(found[2]),) if found[2] else (80, 443)
-            )
+            self._declared.stand_ins[name] = OutsideSystem(make=make, ports=(port,) if port else (80, 443))
             return served
 
         return declare

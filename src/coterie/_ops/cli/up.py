@@ -19,6 +19,7 @@ from coterie._core.node.default_engine import require_engine
 from coterie._core.node.engines import check_guarantees, open_engine
 from coterie._core.node.settings import all_options
 from coterie._core.ports import SharingScope, mask_url
+from coterie._core.ports.addresses import join_address, split_address
 from coterie._core.system import SystemClock, SystemEntropy
 
 from ..admin.text import counted
@@ -135,8 +136,8 @@ def _address(address: str, index: int) -> str:
         return address
     if address.startswith("unix:"):
         return f"{address}-{index + 1}"
-    host, _, port = address.rpartition(":")
-    return address if port == "0" else f"{host}:{int(port) + index}"
+    host, port = split_address(address)
+    return join_address(host, port + index) if port else address
 
 
 class Up:

@@ -8,6 +8,8 @@ from cassandra.auth import PlainTextAuthProvider
 from cassandra.cluster import EXEC_PROFILE_DEFAULT, Cluster, ExecutionProfile, Session
 from cassandra.query import PreparedStatement, tuple_factory
 
+from coterie._core.ports.addresses import split_address
+
 from .config import CassandraConfig
 
 _SPECULATE_S = 0.5
@@ -38,9 +40,8 @@ def cluster_of(config: CassandraConfig) -> Cluster:
         row_factory=tuple_factory,
         speculative_execution_policy=policies.ConstantSpeculativeExecutionPolicy(_SPECULATE_S, 2),
     )
-    addresses = (each.rpartition(":") for each in config.servers)
     return Cluster(
-        [(host.strip("[]"), int(port)) for host, _, port in addresses],
+        [split_address(server) for server in config.servers],
         protocol_version=5,
         execution_profiles={EXEC_PROFILE_DEFAULT: profile},
         auth_provider=PlainTextAuthProvider(config.user, config.password) if config.user else None,

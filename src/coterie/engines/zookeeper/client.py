@@ -11,6 +11,7 @@ from struct import pack, unpack_from
 
 from coterie._core.concurrency.background import cancel_and_wait
 from coterie._core.engines.common.shared import fail
+from coterie._core.ports.addresses import split_address
 from coterie.engines.api import Entropy
 from coterie.errors import InvalidConfiguration, Outcome, PermissionDenied, TooLarge, Unavailable
 
@@ -188,10 +189,10 @@ class ZooKeeperClient:
 
     async def _connect(self, member: str) -> ZooKeeperConnection:
         config = self._config
-        host, _, port = member.rpartition(":")
+        host, port = split_address(member)
         try:
             async with asyncio.timeout(config.attempt_timeout_s / 2):
-                streams = await asyncio.open_connection(host.strip("[]"), port, ssl=config.tls_context())
+                streams = await asyncio.open_connection(host, port, ssl=config.tls_context())
                 connection = ZooKeeperConnection(config, streams, self._notify)
                 try:
                     await connection.begin()

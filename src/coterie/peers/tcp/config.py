@@ -7,6 +7,7 @@ from typing import Annotated
 import msgspec
 
 from coterie._core.errors import InvalidConfiguration
+from coterie._core.ports.addresses import join_address, split_address
 from coterie._core.ports.tls import Credentials
 from coterie._core.ranges import Count, Range, Timeout, check_fields
 
@@ -81,18 +82,15 @@ class Address(msgspec.Struct, frozen=True):
                     f"the path of a Unix socket must have 1 to 100 bytes, got {len(path.encode())}: {path!r}"
                 )
             return cls("", 0, path)
-        host, colon, port = text.rpartition(":")
-        host = host.removeprefix("[").removesuffix("]")
-        if not colon or not host or not port.isascii() or not port.isdigit() or int(port) > 65535:
-            raise InvalidConfiguration(f"an address must be HOST:PORT or unix:/path, got {text!r}")
-        return cls(host, int(port))
+        try:
+            return cls(*split_address(text))
+        except ValueError:
+            raise InvalidConfiguration(f"an address must be HOST:PORT or unix:/path, got {text!r}") from None
 
     def __str__(self) -> str:
         if self.path:
             return f"unix:{self.path}"
-        if ":" in self.host:
-            return f"[{self.host}]:{self.port}"
-        return f"{self.host}:{self.port}"
+        return join_address(self.host, self.port)
 
     @property
     def loopback(self) -> bool:

@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import timedelta
 from pathlib import Path
@@ -9,11 +10,12 @@ from typing import TYPE_CHECKING, Annotated, ClassVar
 
 from coterie import NodeConfig
 from coterie._core.kernel.settings.config import Settings, setting
+from coterie._core.ports.addresses import split_address
 from coterie._core.ports.engine import mask_url
 from coterie._core.ranges import DAY_S, Range
 from coterie.errors import InvalidConfiguration
 
-_URL = re.compile(r"(wss?)://([\w.-]+|\[[0-9a-fA-F:]+\])(?::([0-9]{1,5}))?(/[\w./~%-]*)?", re.ASCII)
+_URL = re.compile(r"(wss?)://([^/]+)(/[\w./~%-]*)?", re.ASCII)
 _MAX_PREFIXES = 64
 
 
@@ -133,12 +135,16 @@ def check_centre(url: str, *, mesh: bool) -> None:
     With `mesh`, the network already encrypts traffic, so `ws://` is allowed.
     """
     found = _URL.fullmatch(url)
-    if found is None or int(found[3] or 0) > 65535:
+    host = ""
+    if found is not None:
+        with suppress(ValueError):
+            host, _ = split_address(found[2], default_port=0)
+    if found is None or not host:
         raise InvalidConfiguration(
             f"edge must be wss://HOST[:PORT][/PATH], got {mask_url(url)!r}",
             hint="name the HTTP gateway of the centre; credentials go in COTERIE_EDGE_TOKEN",
         )
-    if found[1] == "ws" and found[2] not in {"localhost", "127.0.0.1", "[::1]"} and not mesh:
+    if found[1] == "ws" and host not in {"localhost", "127.0.0.1", "::1"} and not mesh:
         raise InvalidConfiguration(
             f"edge: {url} would send the token and the data unencrypted",
             hint="use wss://, or --tls mesh if the network is encrypted already",

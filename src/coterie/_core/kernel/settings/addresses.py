@@ -7,9 +7,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from ...errors import InvalidConfiguration
+from ...ports.addresses import join_address, split_address
 from ...ports.engine import mask_url
-
-_HOST_AND_PORT = r"(?:\[([0-9A-Fa-f:.]+)\]|((?:[\w-]{1,63}\.)*[\w-]{1,63}\.?))(?::(\d{1,5}))?"
 
 
 def parse_advertise(text: str) -> tuple[str, int]:
@@ -18,10 +17,10 @@ def parse_advertise(text: str) -> tuple[str, int]:
     port = 0
     if _ip(text):  # Kubernetes gives a pod its IPv6 address without brackets.
         host = text
-    elif match := re.fullmatch(_HOST_AND_PORT, text, re.ASCII):
-        host = match[1] or match[2]
-        port = int(match[3] or 0)
-    if not host or host.isdigit() or port > 65535 or _is_wildcard(host) or (":" in host and not _ip(host)):
+    else:
+        with suppress(ValueError):
+            host, port = split_address(text, default_port=0)
+    if not host or host.isdigit() or _is_wildcard(host):
         raise InvalidConfiguration(
             f"advertise must be a HOST or HOST:PORT that other nodes can connect to, got {mask_url(text)!r}",
             hint="for example 10.0.0.5, [fd00::5]:7400 or shop-0.internal",
@@ -34,10 +33,13 @@ def advertised(bound: str, advertise: str) -> str:
 
     Raises `InvalidConfiguration` if the address would have to be guessed.
     """
-    host, port = _split(bound)
+    try:
+        host, port = split_address(bound)
+    except ValueError:  # A Unix socket, or the wire in memory.
+        return bound
     if advertise:
         host, forwarded = parse_advertise(advertise)
-        return _join(host, forwarded or port)
+        return join_address(host, forwarded or port)
     if not _is_wildcard(host):
         return bound
     own = _own_addresses(ipv6=":" in host)
@@ -47,21 +49,24 @@ def advertised(bound: str, advertise: str) -> str:
             f"the node listens on {bound} and needs one address to advertise, but {found}",
             hint="name the one that other nodes can reach: --advertise HOST, or COTERIE_ADVERTISE",
         )
-    return _join(own[0], port)
+    return join_address(own[0], port)
 
 
 def advertised_http(bound: str, advertise: str) -> str:
     """Return the address of a gateway that listens on `bound`. It is only displayed, so it may be a guess."""
-    host, port = _split(bound)
+    host, port = split_address(bound)
     if _is_wildcard(host):
         own = [parse_advertise(advertise)[0]] if advertise else _own_addresses(ipv6=":" in host)
         host = own[0] if len(own) == 1 else socket.gethostname()
-    return _join(host, port)
+    return join_address(host, port)
 
 
 def is_loopback(address: str) -> bool:
-    """Return whether only this host can reach `host:port`."""
-    host, _ = _split(address)
+    """Return whether only this host can reach `host:port`. False for any other kind of address."""
+    try:
+        host, _ = split_address(address)
+    except ValueError:
+        return False
     ip = _ip(host)
     return ip.is_loopback if ip else host == "localhost"
 
@@ -97,12 +102,3 @@ def _ip(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
 
 def _is_wildcard(host: str) -> bool:
     return not host.strip("0.:")  # Resolvers also accept 0 and 0.0.
-
-
-def _split(address: str) -> tuple[str, str]:
-    host, _, port = address.rpartition(":")
-    return host.strip("[]"), port
-
-
-def _join(host: str, port: int | str) -> str:
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
