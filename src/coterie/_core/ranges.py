@@ -32,6 +32,8 @@ from .errors import CoterieError, InvalidArgument, InvalidConfiguration, most_si
 DAY_S = 86400
 
 _SWITCHES = {"on": True, "off": False, "yes": True, "no": False}
+_AGE = re.compile(r"(\d+(?:\.\d+)?)([smhd])")
+_UNITS_S = {"s": 1, "m": 60, "h": 3600, "d": DAY_S}
 
 
 @dataclass(frozen=True, slots=True)
@@ -279,6 +281,14 @@ def _join_with_or(values: tuple[object, ...]) -> str:
 def in_seconds[T](duration: T | timedelta) -> T | float:
     """Return the seconds of a `timedelta`, and any other value as it is."""
     return duration.total_seconds() if isinstance(duration, timedelta) else duration
+
+
+def parse_age(text: str) -> float | None:
+    """Return the seconds of an age such as `90m` or `1.5h`, or None if `text` is something else."""
+    found = _AGE.fullmatch(text)
+    if found is None:
+        return None
+    return float(found[1]) * _UNITS_S[found[2]]
 
 
 def checked_delay(after_s: object) -> float:

@@ -6,7 +6,17 @@ from typing import Annotated, Any, Literal
 import msgspec
 import pytest
 
-from coterie._core.ranges import DAY_S, Count, Range, Share, StringPattern, Timeout, check_fields, field_rules
+from coterie._core.ranges import (
+    DAY_S,
+    Count,
+    Range,
+    Share,
+    StringPattern,
+    Timeout,
+    check_fields,
+    field_rules,
+    parse_age,
+)
 from coterie.errors import InvalidConfiguration
 
 
@@ -73,3 +83,9 @@ def test_an_alias_does_not_hide_a_rule() -> None:
     for wrong in (Options(share=101), Options(mode="slow")):
         with pytest.raises(InvalidConfiguration, match="must be"):
             check_fields(wrong)
+
+
+def test_an_age_is_a_number_with_a_unit() -> None:
+    assert [parse_age(text) for text in ("0s", "90m", "1.5h", "7d")] == [0, 5400, 5400, 7 * DAY_S]
+    for text in ("", "90", "h", "-1h", "1.h", "1 h", "1w", "1h30m", "infs", "2027-01-31"):
+        assert parse_age(text) is None, text

@@ -13,16 +13,15 @@ import msgspec
 
 from ..errors import InvalidArgument
 from ..ports.fingerprints import fingerprint_of
+from ..ranges import parse_age
 from ..storage.names import unquoted
 from .columns import arguments_as_json, class_name, error_of
 from .options import check_attributes
 from .queues import served_as
 from .state import RunRecord, Status
 
-_DURATION = re.compile(r"(\d+(?:\.\d+)?)([smhd])")
 _FINGERPRINTS = re.compile(r"[0-9a-f]{8}|(-[0-9a-f]{8})+")
 _INDEX = re.compile(r"-?[0-9]{1,9}")
-_UNITS_S = {"s": 1, "m": 60, "h": 3600, "d": 86400}
 _MAX_ARGUMENTS = 20
 
 
@@ -283,9 +282,9 @@ def _parse_time(given: object, now: float, *, default: float) -> float:
     if isinstance(given, timedelta):
         return now - given.total_seconds()
     if isinstance(given, str):
-        duration = _DURATION.fullmatch(given)
-        if duration is not None:
-            return now - float(duration[1]) * _UNITS_S[duration[2]]
+        age_s = parse_age(given)
+        if age_s is not None:
+            return now - age_s
         with suppress(ValueError):
             given = datetime.fromisoformat(given)
     if not isinstance(given, datetime):

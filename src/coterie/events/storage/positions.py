@@ -9,6 +9,7 @@ from typing import Any, Literal
 import msgspec
 
 from coterie._core.ports.log import Log, Stored
+from coterie._core.ranges import parse_age
 from coterie.errors import InvalidArgument, InvalidConfiguration
 
 from ..definition import TopicDefinition
@@ -128,11 +129,10 @@ def parse_start(text: str, now: float) -> Start:
     """Parse a start position typed by a user. A time without a zone is in UTC; ages count from `now`."""
     if text in {"earliest", "latest"}:
         return "earliest" if text == "earliest" else "latest"
-    found = re.fullmatch(r"([0-9]{1,15})([smhd]?)", text)
-    if found:
-        if not found[2]:
-            return int(text)
-        age_s = int(found[1]) * {"s": 1, "m": 60, "h": 3600, "d": 86400}[found[2]]
+    if re.fullmatch(r"[0-9]{1,15}", text):
+        return int(text)
+    age_s = parse_age(text)
+    if age_s is not None:
         return datetime.fromtimestamp(max(0, now - age_s), UTC)
     try:
         time = datetime.fromisoformat(text)

@@ -85,6 +85,7 @@ def test_the_topics_command_shows_lag_tails_and_replays(run: Any) -> None:
     for post in ("one", "two", "three"):
         run("publish", *POSTS, json.dumps(post), "--key", "k")
     assert tailed(run, "--from", "1h") == ["one", "two", "three"]
+    assert tailed(run, "--from", "1.5h") == ["one", "two", "three"]
     assert tailed(run, "--from", "1", "--limit", "1") == ["two"]
     assert tailed(run, "--from", "earliest", "--key", "other") == tailed(run, "--from", "2999-01-01") == []
     for group in listed(run)["groups"]:
