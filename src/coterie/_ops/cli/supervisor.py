@@ -11,7 +11,7 @@ from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 from typing import Any
 
-from coterie._core.concurrency.background import cancel_and_wait, wait_at_most
+from coterie._core.concurrency.background import backoff_s, cancel_and_wait, wait_at_most
 from coterie._core.kernel.settings.config import DEFAULT_DRAIN_S
 
 _MAX_LINE = 64 * 1024
@@ -46,7 +46,7 @@ class Restarts:
         recent = sum(now - at <= self._within_s for at in self._deaths)
         if recent >= self._limit:
             return None
-        return float(min(self._longest_s, self._first_s * 2 ** (recent - 1)))
+        return backoff_s(recent - 1, first_s=self._first_s, longest_s=self._longest_s)
 
 
 @dataclass(kw_only=True)

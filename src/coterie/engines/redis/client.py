@@ -15,7 +15,7 @@ from redis.asyncio.retry import Retry
 from redis.backoff import NoBackoff
 from redis.exceptions import NoScriptError, RedisError, ResponseError
 
-from coterie._core.concurrency.background import Background
+from coterie._core.concurrency.background import Background, backoff_s
 from coterie._core.concurrency.forks import keep_transport_from_children
 from coterie._core.engines.common.shared import engine_closed
 from coterie.engines.api import Entropy
@@ -175,16 +175,18 @@ class RedisClient:
             await self._serve(connection)
 
     async def _reconnect(self) -> Connection:
-        delay_s = self._config.reconnect_min_s
+        config = self._config
+        failures = 0
         while True:
             try:
-                connection = await connect(self._config, self._inspect)
+                connection = await connect(config, self._inspect)
             except CoterieError as error:
                 if self._connect_error is None:
-                    _log.warning("cannot open a connection to %s: %s", self._config.server_name, error)
+                    _log.warning("cannot open a connection to %s: %s", config.server_name, error)
                 self._connect_error = error
-                await asyncio.sleep(delay_s)
-                delay_s = min(delay_s * 2, self._config.reconnect_max_s)
+                wait_s = backoff_s(failures, first_s=config.reconnect_min_s, longest_s=config.reconnect_max_s)
+                await asyncio.sleep(wait_s)
+                failures += 1
             else:
                 self._connect_error = None
                 self.reconnects += 1

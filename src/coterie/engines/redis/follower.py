@@ -10,7 +10,7 @@ import asyncio
 from redis.asyncio.connection import Connection
 from redis.exceptions import RedisError
 
-from coterie._core.concurrency.background import Background
+from coterie._core.concurrency.background import Background, backoff_s
 from coterie._core.engines.common.feed import Feed
 from coterie._core.engines.common.shared import engine_closed
 from coterie._core.engines.common.waiters import Waiters
@@ -64,19 +64,20 @@ class RedisFollower:
 
     async def _run(self) -> None:
         config = self._config
-        delay_s = config.reconnect_min_s
+        failures = 0
         while True:
             try:
                 connection = await connect(config, self._resume)
             except CoterieError:
-                await asyncio.sleep(delay_s)
-                delay_s = min(delay_s * 2, config.reconnect_max_s)
+                wait_s = backoff_s(failures, first_s=config.reconnect_min_s, longest_s=config.reconnect_max_s)
+                await asyncio.sleep(wait_s)
+                failures += 1
                 continue
-            delay_s = config.reconnect_min_s
+            failures = 0
             try:
                 await self._read(connection)
             except RedisError, OSError, TimeoutError:
-                await asyncio.sleep(delay_s)
+                await asyncio.sleep(config.reconnect_min_s)
             finally:
                 await disconnect(connection)
 

@@ -7,7 +7,7 @@ from functools import partial
 
 from coterie._core.cluster.clock import ClusterClock
 from coterie._core.cluster.timers import timer_key
-from coterie._core.concurrency.background import Background
+from coterie._core.concurrency.background import Background, backoff_s
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.ports.log import Record
 from coterie._core.ports.store import Put
@@ -27,7 +27,7 @@ _MEASURE_AFTER = 0.1
 _FULL_S = 0.5
 """How often a full outbox is checked for free space."""
 _PAGE = 250
-_PAUSES_S = [0.001 * 2**n for n in range(9)]
+_MAX_POLLS = 9
 _MAX_DELAY_S = 10 * 366 * 86400.0
 
 
@@ -102,9 +102,9 @@ class TopicOutbox:
             if key in keys:
                 waiting[entry.key] = key
         if waiting and self._stalled.get(partition) != entries[0].key:
-            for pause_s in _PAUSES_S:
+            for polls in range(_MAX_POLLS):
                 self.wake(partition)
-                await asyncio.sleep(pause_s)
+                await asyncio.sleep(backoff_s(polls, first_s=0.001, longest_s=0.256))
                 entries = await read_all(self._store, prefix)
                 waiting = {each.key: waiting[each.key] for each in entries if each.key in waiting}
                 if not waiting:

@@ -7,7 +7,7 @@ from collections.abc import AsyncGenerator, Awaitable
 from contextlib import suppress
 from math import inf
 
-from coterie._core.concurrency.background import cancel_and_wait, ignore_error
+from coterie._core.concurrency.background import backoff_s, cancel_and_wait, ignore_error
 from coterie._core.engines.common.calls import (
     CallReply,
     CallRequest,
@@ -408,7 +408,7 @@ class TcpChannel:
                 connection = await self._open_connection()
         except (OSError, ProtocolError, PermissionDenied, Unavailable, TimeoutError) as error:
             self._failures += 1
-            wait_s = min(self._config.longest_backoff_s, 0.01 * 2.0 ** min(self._failures, 20))
+            wait_s = backoff_s(self._failures, first_s=0.01, longest_s=self._config.longest_backoff_s)
             self._not_before = self._time() + wait_s * self._entropy.random()
             self._last_failure = _reason(error)
             # A peer with the wrong key or certificate may be an unrelated process on a dead node's port.

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from coterie._core.codec.values import UNENCODABLE
 from coterie._core.codec.versions import fields_with_defaults
+from coterie._core.concurrency.background import backoff_s
 from coterie._core.effects.error_registry import ErrorRegistry
 from coterie._core.kernel.channels import Channels
 from coterie._core.ports.context import Metadata
@@ -83,8 +84,8 @@ class PendingCall(msgspec.Struct, eq=False):
     unknown: bool = False
     """Whether an earlier attempt may have had an effect."""
     tried: list[str] = []
-    wait_s: float = 0.005
-    """The current backoff between lookups while the call waits for a reachable endpoint."""
+    pauses: int = 0
+    """How often the call has paused between lookups, while it waited for a reachable endpoint."""
 
     def count_attempt(self) -> None:
         """Increment the retry count before the call is sent again."""
@@ -353,8 +354,9 @@ class Remote:
             if now >= call.until:
                 raise self._no_endpoint(router.endpoints, call.unreachable)
             call.tried.clear()  # All were tried: begin again after a pause, or when the directory changes.
-            call.wait_s = min(call.wait_s * 2, _POLL_AGAIN_S)
-            await self._wait_changed(min(call.wait_s * (0.5 + self._entropy.random() / 2), call.until - now))
+            pause_s = backoff_s(call.pauses, first_s=0.01, longest_s=_POLL_AGAIN_S)
+            call.pauses += 1
+            await self._wait_changed(min(pause_s * (0.5 + self._entropy.random() / 2), call.until - now))
 
     async def several(self, call: PendingCall, count: int) -> list[Peer]:
         """Return `count` different endpoints, the best first.

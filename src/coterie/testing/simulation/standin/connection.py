@@ -6,6 +6,7 @@ from collections import deque
 from collections.abc import Callable, Coroutine
 from typing import Any
 
+from coterie._core.concurrency.background import backoff_s
 from coterie.errors import Outcome, Unavailable
 
 from ..loop.scope import SCOPE
@@ -43,14 +44,14 @@ class OneWayChannel:
     def _arrive(self, deliver: Callable[[], object], wanted: Callable[[], bool]) -> None:
         self._held.append((deliver, wanted))
         if len(self._held) == 1:
-            self._release(RTO_S)
+            self._release(retries=0)
 
-    def _release(self, retry_s: float) -> None:
+    def _release(self, retries: int) -> None:
         while self._held:
             deliver, wanted = self._held[0]
             if wanted() and (self._link.cut or not self._target.up):
-                again = min(2 * retry_s, _MAX_RETRY_S)
-                self._loop.call_in_world(self._loop.time() + retry_s, self._release, again)
+                retry_s = backoff_s(retries, first_s=RTO_S, longest_s=_MAX_RETRY_S)
+                self._loop.call_in_world(self._loop.time() + retry_s, self._release, retries + 1)
                 return
             self._held.popleft()
             if wanted():
