@@ -1,6 +1,7 @@
 import time
 
 from coterie._core.system import SystemClock, SystemEntropy
+from coterie._core.system.imports import is_installed
 
 ALPHABET = "0123456789ABCDEFGHJKMNPQRSTVWXYZ"
 
@@ -26,3 +27,10 @@ def test_boottime_is_the_same_for_every_clock_of_the_machine() -> None:
     readings = [first.boottime(), second.boottime(), first.boottime()]
     assert readings == sorted(readings)
     assert 0 < readings[0] < time.time()
+
+
+def test_a_file_is_installed_if_a_whole_folder_name_says_so() -> None:
+    assert is_installed("/shop/.venv/lib/python3.15/site-packages/bank/cards.py")
+    assert is_installed("/usr/lib/python3/dist-packages")
+    assert not is_installed("/home/ann/site-packages-report/shop.py")
+    assert not is_installed("")

@@ -8,6 +8,7 @@ from pathlib import Path
 import click
 
 from coterie._core.errors import CoterieError, Outcome
+from coterie._core.system.imports import is_installed
 
 # Frames in these folders lead from the command to the application. They are stripped only from the start of a
 # traceback, so calls that the application itself makes are kept.
@@ -62,7 +63,7 @@ def _is_framework_frame(filename: str) -> bool:
     path = Path(filename).resolve()
     if any(path.is_relative_to(folder) for folder in _OURS):
         return True
-    return path.is_relative_to(_PYTHON) and "site-packages" not in path.parts
+    return path.is_relative_to(_PYTHON) and not is_installed(str(path))
 
 
 def _chain(trace: traceback.TracebackException) -> list[traceback.TracebackException]:

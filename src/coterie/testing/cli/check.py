@@ -15,6 +15,7 @@ import msgspec
 
 from coterie._core.concurrency.loops import run_async
 from coterie._core.node import App
+from coterie._core.system.imports import is_installed
 from coterie._ops.cli import generator
 from coterie._ops.cli.generator import Terminal
 from coterie._ops.cli.options import as_json, engine_options, load
@@ -157,8 +158,7 @@ def _load_isolated(target: str) -> App:
 def _is_user_module(name: str) -> bool:
     """Return whether a loaded module is user code: not installed, and not part of Python or Coterie."""
     file = getattr(sys.modules[name], "__file__", None) or ""
-    installed = {"site-packages", "dist-packages"} & set(Path(file).parts)
-    return not installed and name.partition(".")[0] not in {*sys.stdlib_module_names, "coterie"}
+    return not is_installed(file) and name.partition(".")[0] not in {*sys.stdlib_module_names, "coterie"}
 
 
 def _load_old_project(target: str, against: str) -> App:

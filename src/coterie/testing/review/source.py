@@ -12,10 +12,10 @@ from collections import defaultdict, deque
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cache, partial
-from pathlib import Path
 from types import ClassMethodDescriptorType, FunctionType, MethodType, ModuleType
 
 from coterie._core.maps import Transaction, Transactional
+from coterie._core.system import imports
 from coterie.errors import CoterieError
 
 _Function = ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda
@@ -243,9 +243,9 @@ def is_ours(value: object, *names: str) -> bool:
 
 def is_installed(module: str) -> bool:
     """Return whether a module is part of Python or of a library, and not of the program."""
-    folders = Path(str(_attribute(sys.modules.get(module), "__file__"))).parts
+    file = str(_attribute(sys.modules.get(module), "__file__"))
     is_known = module.partition(".")[0] in {*sys.stdlib_module_names, "coterie"}
-    return is_known or not {"site-packages", "dist-packages"}.isdisjoint(folders)
+    return is_known or imports.is_installed(file)
 
 
 def names_in(node: ast.AST, context: type[ast.expr_context] = ast.Load) -> set[str]:

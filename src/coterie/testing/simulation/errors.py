@@ -9,6 +9,7 @@ from pathlib import Path
 from types import FrameType
 
 from coterie._core.concurrency.synchronous import portal
+from coterie._core.system.imports import is_installed
 from coterie.errors import CoterieError, Outcome
 
 from .loop.scope import running_loop
@@ -96,15 +97,14 @@ def _call_site() -> str:
 def is_of_program(frame: FrameType) -> bool:
     """Return whether a frame is neither the simulator's nor the standard library's."""
     name = frame.f_code.co_filename
-    standard = name.startswith(_STANDARD_LIBRARY) and "site-packages" not in name
+    standard = name.startswith(_STANDARD_LIBRARY) and not is_installed(name)
     return not name.startswith((_SIMULATOR, "<frozen")) and not standard
 
 
 @cache
 def is_own(file: str) -> bool:
     """Return whether a file is the program's own: not Coterie's, a library's or the standard library's."""
-    is_installed = "site-packages" in file or "dist-packages" in file
-    return not is_installed and not file.startswith((_COTERIE, _STANDARD_LIBRARY, "<"))
+    return not is_installed(file) and not file.startswith((_COTERIE, _STANDARD_LIBRARY, "<"))
 
 
 def own_place(frame: FrameType | None = None) -> str:

@@ -20,7 +20,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, cast
 
-from coterie._core.system.imports import import_lazy_modules_of_program
+from coterie._core.system.imports import import_lazy_modules_of_program, is_installed
 from coterie.errors import InvalidArgument
 
 from ..errors import refuse
@@ -29,7 +29,6 @@ from .patches import Patches
 from .process import Host, Process
 
 _OURS = __name__.partition(".")[0]
-_INSTALLED = frozenset({"site-packages", "dist-packages"})
 _PER_HOST = ("prometheus_client.", "celery.", "kombu.", f"{_OURS}.celery.")
 """Installed packages that each host imports anew, because programs register things in their globals."""
 
@@ -237,8 +236,8 @@ def _is_by_user(name: str, module: object) -> bool:
     locations = list(spec.submodule_search_locations or ())
     if not locations and spec.has_location:
         locations = [spec.origin]
-    return any(not _is_installed(Path(location).parent) for location in locations)
+    return any(not _holds_libraries(Path(location).parent) for location in locations)
 
 
-def _is_installed(folder: Path) -> bool:
-    return not _INSTALLED.isdisjoint(folder.parts) or next(folder.glob("*.dist-info"), None) is not None
+def _holds_libraries(folder: Path) -> bool:
+    return is_installed(str(folder)) or next(folder.glob("*.dist-info"), None) is not None
