@@ -5,7 +5,7 @@ there; its main names are also exported here. `lab.conformance` checks an engine
 port. `lab.verify` runs clients against a cluster under faults, and checks their history. `lab.judges` checks
 Coterie's own guarantees in the simulator. `lab.cli` is the command line, `python -m lab`.
 
-See docs/contributing/lab.md, and the decisions 0083 (the tiers of tests) and 0085 (what is in the wheel).
+See docs/contributing/lab.md.
 
     import lab
 

@@ -2,7 +2,7 @@
 
 A suite is a list of checks, one for each guarantee of the port. `run_suite` gives each check a new fixture
 around the engine under test, and collects the results in a `Report`. `engine.py` makes such fixtures from a
-URL. Start reading at `suite.py`. See docs/how-to/integrations/engine.md, and decision 0083 for the tiers.
+URL. Start reading at `suite.py`. See docs/how-to/integrations/engine.md.
 """
 
 from .clock import ClockSuite

@@ -7,7 +7,7 @@
     network    assigns addresses, and injects network faults through a `proxy` or `namespaces`
     keeper     a supervisor process that owns the servers and proxies, so that none outlives its test
 
-See docs/contributing/lab.md, and decision 0085 for why this package is not in the wheel.
+See docs/contributing/lab.md.
 """
 
 from collections.abc import Mapping

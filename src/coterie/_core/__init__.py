@@ -6,6 +6,4 @@ imports nor names any extension, so it works without them.
 
 The subpackages are layers, and each imports only from the layers below it. ARCHITECTURE.md lists them. To
 read from the top, start at `node/app.py`. To read from the bottom, start at `ports/store.py`.
-
-See docs/decisions: 85 (core and extensions).
 """

@@ -10,5 +10,5 @@ An operator's request passes through these parts:
 `node` adds the listeners, metrics and reports to a node, and `mount.py` runs a node inside the application's
 own ASGI server. `data.py` copies an app's data to another engine, and `html` builds simple pages.
 
-Start reading at `admin/registry.py`. See decisions 43 (the console), 74 (the doctor) and 78 (HTTP).
+Start reading at `admin/registry.py`.
 """

@@ -5,7 +5,7 @@ grant replaces the default authorizer with `Permissions`. An app that declares n
 nothing from this package.
 
 Start reading at `rules`, which defines `Role` and `allow`. `declarations` has `grant` and `restrict`, and
-`permissions` evaluates the rules. The reasons are in docs/decisions 32 and 35.
+`permissions` evaluates the rules.
 """
 
 from .declarations import grant, restrict

@@ -15,7 +15,7 @@ If a turn is interrupted after a side effect, `intents` and `recovery` finish it
 timers, `deadlocks` breaks call cycles, and `records` lists everything that is stored.
 
 Start reading at `base`, which defines `Actor`. `spec` builds the service and the map for an actor type, and
-`block` connects the parts on a node. The reasons are in docs/decisions 48 and 69.
+`block` connects the parts on a node.
 """
 
 from .base import Actor, group_commit, reentrant

@@ -4,8 +4,7 @@ The agent's loop runs in the body of a workflow, and each call to a model or a t
 the body is replayed, and finished calls return their recorded results.
 
 Import the adapter for your framework: `pydantic_ai`, `openai` or `langchain` in this package. Each adapter
-needs its own extra. Start reading at `steps`, which all adapters share. The reasons are in docs/decisions 87
-and 90.
+needs its own extra. Start reading at `steps`, which all adapters share.
 """
 
 from .steps import ToolOptions

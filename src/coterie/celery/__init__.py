@@ -1,4 +1,4 @@
-"""Makes Coterie the broker of a Celery project, under Celery's own worker and beat. See decision 98.
+"""Makes Coterie the broker of a Celery project, under Celery's own worker and beat.
 
     sender       `transport` turns each message into a run (`broker`, `messages`, `arguments`, `task`)
     worker       a `bootstep` starts a node as a child process, and passes that node's messages to Celery

@@ -8,8 +8,6 @@ starts if and only if the surrounding transaction commits. The backend for `djan
 Celery integration (`celery`) use the same outbox.
 
 Start reading at `tables`, which defines the methods of `db`, and at `project`, which creates `app`.
-
-See decisions 62 (one app for a project), 59 (the program's own tables) and 93 (one engine for an outbox).
 """
 
 try:

@@ -10,6 +10,5 @@ only when its engine is used.
 `api` has the contract of an engine, also for engines outside this package.
 
 Start with an engine's `__init__.py` and follow the references in its descriptor. The `records` package is the
-Store implementation that ZooKeeper, Consul and Spanner share (decision 80). Decision 85 describes the split
-between the core and its extensions.
+Store implementation that ZooKeeper, Consul and Spanner share.
 """

@@ -19,8 +19,6 @@ Start with `declarations` and `topic`, which are the public API. `block` assembl
     storage      Store keys, Log positions, retention and dead letters
     external     Kafka topics and RabbitMQ queues that belong to other programs
     ops          the `coterie topics` commands, the doctor's checks and the lag metrics
-
-See docs/decisions 15 (progress in the Store), 54 (order), 24 and 55 (views), 18 (Kafka) and 20 (RabbitMQ).
 """
 
 from .block import TopicBlock

@@ -5,7 +5,7 @@ eventual and causal maps call from node to node, so they add `PeersBlock` to the
 on a port, and need a cluster key or certificates beyond loopback.
 
 Read `block.py` first. `tcp` carries the calls, `tls` authenticates the nodes, `detection` finds those that
-have failed, and `reachability.py` checks the address that a node advertises. See decision 94.
+have failed, and `reachability.py` checks the address that a node advertises.
 """
 
 from .block import PeersBlock

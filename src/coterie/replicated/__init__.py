@@ -12,9 +12,6 @@ The price of that availability is that reads may be stale, and that a map cannot
 Start with `declarations`, which is the public API of the maps. `crdt` has the value types, `merged`
 replicates eventual and causal maps, `large` implements large maps, and `edge` implements edge nodes. An
 update becomes a `crdt` delta, which one of the last three packages stores and replicates.
-
-See docs/decisions 44 (one merge for all types), 46 (causal tokens), 47 (edge nodes) and 76 (the engine keeps
-merged maps).
 """
 
 from .crdt import AddWinsSet, Flag, Mergeable, MultiValue, PNCounter, Record, Register, RemoveWinsSet

@@ -20,8 +20,6 @@ it in the app's `catalog`. On each node, `block` then sets up these parts:
     resilience  retry budgets, circuit breakers, limits and load balancers, which also work without an app
     telemetry   metrics, traces and observers
     ops         admin operations, commands and the doctor's checks
-
-See decisions 79 (gRPC), 86 (idempotency keys), 91 (load shedding) and 103 (apps) in docs/decisions.
 """
 
 from .apps.remote import RemoteHandle, RemoteWorkflow

@@ -9,7 +9,7 @@ recorded operations against consistency models, `review` implements `coterie che
 temporary PostgreSQL server.
 
 Applications import this package in production in order to declare a `Simulation`, so importing it must not
-load the simulator or pytest. See docs/decisions 0063 to 0068 (simulation), 0075 (review) and 0100 (races).
+load the simulator or pytest.
 """
 
 lazy from .cluster import Cluster

@@ -5,7 +5,7 @@ record of every unfinished transaction, so if the coordinating node dies, any ot
 back the prepared databases.
 
 Start reading at `declarations`, which defines `Database`. `coordinator` describes and implements the
-protocol, and `branches` holds a transaction's connections. The reasons are in docs/decisions 14 and 60.
+protocol, and `branches` holds a transaction's connections.
 """
 
 from coterie._core.ports.participant import SqlConnection

@@ -6,8 +6,6 @@ pydantic models, unions of dataclasses, values that would silently lose fields, 
 two versions of an application share.
 
 Read `values.py` first. It defines `Codec`, which ties most of the other modules together.
-
-See docs/decisions: 34 (payload codecs), 56 (screening of input) and 57 (stored defaults).
 """
 
 from .defaults import with_explicit_defaults

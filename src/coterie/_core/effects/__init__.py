@@ -19,8 +19,6 @@ Read the modules in this order:
     journal     where the records are stored, and which node may write them
     remembered  records a value from outside Coterie under a key
     supervisor  decides whether a failed attempt is retried
-
-See docs/decisions: 53 (executions) and 86 (keys and replays).
 """
 
 from .branches import install_task_factory

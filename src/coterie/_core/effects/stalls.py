@@ -2,7 +2,7 @@
 
 Code that raises an outage says what the work waits for with `waiting_on`. Code that blocks inside an attempt
 says it with a `blockage`. Timers and waits for a signal are not stalls, because the program has asked for
-them. See decision 113.
+them.
 """
 
 from abc import ABC, abstractmethod

@@ -2,6 +2,4 @@
 
 A node is a `Runtime` plus a list of blocks, each of which implements one feature, such as tasks or maps.
 Read `runtime.py` first.
-
-See docs/decisions: 32 (permissions) and 85 (core and extensions).
 """

@@ -9,7 +9,6 @@ There are two kinds of message, both under `<app>/inbox/`:
 Nodes watch the hints and their own requests. The sender of a request polls for the response. Any message may
 be lost, so messages are not synced to disk, and all work that a hint announces is also found by polling.
 A sender that gives up deletes its request, which cancels the handler. Messages that nobody deletes expire.
-See decision 94.
 """
 
 import asyncio

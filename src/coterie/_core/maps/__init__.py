@@ -10,8 +10,6 @@ are collected in a `Draft`. Transactions that contend for the same key wait in `
 commit, instead of conflicting over and over.
 
 Start with `strong_map.py`, then read `binding.py` and `draft.py`.
-
-See docs/decisions: 14 (two-phase commit), 49 (expiry) and 73 (hot keys).
 """
 
 from .binding import MapBinding

@@ -9,7 +9,4 @@ two-phase commit or a particular engine.
 
 Start with `tables.py`, the API that applications use. Then read `steps.py` for steps, and `relay.py` for the
 outbox.
-
-See docs/decisions: 59 (no two-phase commit), 60 (the engine's own database) and 93 (one engine for an
-outbox).
 """

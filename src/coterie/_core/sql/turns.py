@@ -2,7 +2,6 @@
 
 SQLAlchemy closes a connection beyond `pool_size` as soon as it is idle. Group commits release steps in waves,
 so each wave would open new connections, and each of those costs as much as several short transactions.
-See decision 116.
 """
 
 import asyncio

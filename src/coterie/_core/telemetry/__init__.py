@@ -6,8 +6,6 @@ own configuration. The Prometheus and OpenTelemetry libraries are imported only 
 
 For metrics, read `metrics` first, and then `red`, which measures all kinds of work in the same way. For
 logging, read `logs` and then `log_output`. Spans are in `tracing`.
-
-See docs/decisions: 39 (tracing), 40 (metrics) and 41 (logs).
 """
 
 from .metrics import Counter, Family, Histogram, counter, counters, gauge, gauges

@@ -6,6 +6,4 @@ covers one area, such as `locks` or `runs`.
 
 Read `registry.py` first: it explains how to declare a query or an action. `cluster.node_requests` explains
 how to send a request to all nodes.
-
-See decisions 43 (the console) and 99 (the filter for runs, and queue controls).
 """

@@ -2,8 +2,6 @@
 
 Read `doctor.py` first: it gathers the facts. `diagnosis.py` turns them into findings, and `checks.py` has the
 advice for each kind of finding. `api_keys.py` has the rules for keys that expire.
-
-See decision 74 (failure streaks).
 """
 
 from .checks import DoctorCheck, Finding

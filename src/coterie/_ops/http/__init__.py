@@ -8,8 +8,6 @@ Health checks are the main exception, because probes send no credentials.
 Read `app.py` first: it follows a request from the limits through authentication to a route. `server.py` and
 `connection.py` handle sockets, and `operators.py` serves the console. Extensions add their routes through
 `Extension.routes`.
-
-See decisions 78 (ASGI on aiohttp), 32 (deny by default) and 56 (screening input, withholding errors).
 """
 
 from .app import Gateway, Route

@@ -3,7 +3,7 @@
 `Node.start` imports this package, so a process that runs no node never loads it.
 
 Start reading at `listeners.py`, which builds the gateway and opens its listeners. `metrics.py` collects the
-node's metrics from its blocks. See decisions 40 (metrics) and 78 (HTTP).
+node's metrics from its blocks.
 """
 
 from ..reports.health import HealthBlock

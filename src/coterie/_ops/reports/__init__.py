@@ -3,5 +3,5 @@
 `health.py` and `logs.py` each hold a block that every node runs, and the requests that the block answers.
 `admin` and `doctor` send those requests. `prometheus.py` exports metrics.
 
-Start reading at `health.py`. See decisions 40 (metrics), 41 (logs) and 74 (the doctor).
+Start reading at `health.py`.
 """

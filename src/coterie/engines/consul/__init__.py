@@ -1,7 +1,7 @@
 """The Consul engine: a linearizable Store for small amounts of data, for teams that already run Consul.
 
 The Store logic is in `coterie.engines.records`. Start with `server`, which maps records to Consul's key-value
-entries and transactions; `client` speaks the HTTP API. See decision 80.
+entries and transactions; `client` speaks the HTTP API.
 """
 
 from coterie.engines.api import EngineDescriptor

@@ -2,7 +2,7 @@
 
 Start with `log`, which maps the port directly to Kafka's topics, partitions and offsets. Calls to librdkafka
 that block run on the threads of `pool`. `external` and `group` support topics and consumer groups that are
-shared with other programs. See decision 18.
+shared with other programs.
 """
 
 from coterie.engines.api import EngineDescriptor

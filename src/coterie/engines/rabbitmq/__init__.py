@@ -1,7 +1,7 @@
 """The RabbitMQ engine, which exposes the queues of other programs as external topics.
 
 It stores none of an app's own data. Start with `queue`; `messages` maps the keys and headers of events to
-AMQP messages. See decision 20.
+AMQP messages.
 """
 
 from coterie.engines.api import EngineDescriptor

@@ -4,7 +4,7 @@ The server checks versions and assigns revisions. This package adds leases, fenc
 commit compares a record that commits on other keys write, so commits on different keys do not conflict.
 
 Start with `server`, the interface that the ZooKeeper, Consul and Spanner engines implement, and then `store`.
-The store turns each commit into a `TransactionPlan`, which `requests` passes to the server. See decision 80.
+The store turns each commit into a `TransactionPlan`, which `requests` passes to the server.
 """
 
 from .engine import RecordEngine

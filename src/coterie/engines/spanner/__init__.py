@@ -1,7 +1,7 @@
 """The Spanner engine: a linearizable Store. It is experimental, and has run only on Google's emulator.
 
 The Store logic is in `coterie.engines.records`. Start with `server`, which stores records as rows; `store`
-implements watches by polling a table of changes. See decision 80.
+implements watches by polling a table of changes.
 """
 
 from coterie.engines.api import EngineDescriptor

@@ -1,6 +1,7 @@
 """A connection to one member of ZooKeeper at a time.
 
-Nothing depends on a session, so each connection has a new one. Decision 80 says why this is not kazoo.
+Nothing depends on a session, so each connection has a new one. We do not use kazoo, because it lacks
+`multiRead`, the only way to read several znodes atomically, and needs threads or gevent.
 """
 
 import asyncio

@@ -13,5 +13,5 @@ Start with `delivery`, which is the path of one event. `consumer` puts these par
     old_digests      recognizes what older journals have recorded about an event
     replays          brings the dead letters of an external topic back to their group
 
-`reading` is separate: it follows a topic without a group. See docs/decisions 15 (progress) and 54 (order).
+`reading` is separate: it follows a topic without a group.
 """

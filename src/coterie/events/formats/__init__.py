@@ -2,5 +2,5 @@
 
 Start with `base`, which has `Format` and the simple formats. `avro` and `protobuf` build on `schemas`, and
 fetch their schemas through the client in `registry`. `event_types` lets one topic carry several types.
-Formats mainly serve external topics (docs/decisions 18).
+Formats mainly serve external topics.
 """

@@ -4,6 +4,5 @@ A plan in the Store says which member should own each partition, and a separate 
 does. Only the owner entry fences writes. So a plan can change at any time, and a partition still never has
 two nodes that can write.
 
-Read `groups` first. `planning` computes balanced plans, and `keys` describes the layout in the Store. See
-docs/decisions 15 for how consumer groups use the ownership of a partition.
+Read `groups` first. `planning` computes balanced plans, and `keys` describes the layout in the Store.
 """

@@ -4,5 +4,5 @@ A plain publish is batched with concurrent ones (`appending`) and goes straight 
 part of a commit, or has an id or a delay, is first written to the `outbox` in the Store. The partition's
 `relay` then appends it to the Log, and `sweeping` wakes relays that have missed their notification.
 
-Start with `publisher`. `routing` maps keys to partitions. See docs/decisions 15 (the outbox) and 54 (order).
+Start with `publisher`. `routing` maps keys to partitions.
 """

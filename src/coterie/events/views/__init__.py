@@ -5,7 +5,7 @@ committed together, and each event counts exactly once.
 
 Start with `view`, which applies events. `operators` computes the results for one key, `windows` defines event
 time and the watermark, `tables` holds the state, and `coordinator` closes windows and switches between
-versions. See docs/decisions 24 (state in the Store) and 55 (backlogs).
+versions.
 """
 
 from .coordinator import check_version, coordinator_unit

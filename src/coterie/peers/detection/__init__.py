@@ -6,7 +6,7 @@ results are only hints: all writes are fenced, so a wrong suspicion costs time b
 
 The protocol is SWIM with the Lifeguard extensions, plus φ accrual heartbeats. It is a state machine that
 takes time and randomness as inputs. Read `gossip` first. `detector` connects it to the wire and the event
-loop, `block` runs it on a node, and `failover` evicts crashed members. See decisions 9 and 69.
+loop, `block` runs it on a node, and `failover` evicts crashed members.
 """
 
 from .block import DetectionBlock

@@ -9,7 +9,7 @@ share a frame, all deadlines on a connection share one timer, and a handler runs
 waiting for a new task to be scheduled.
 
 Read `wire.py` first, then `connection.py` for what both ends share. `channel.py` is the client and
-`listener.py` is the server. See decisions 3, 4 and 30.
+`listener.py` is the server.
 """
 
 from .config import WireConfig

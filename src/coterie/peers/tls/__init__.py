@@ -6,5 +6,5 @@ prove nothing.
 
 Read `credentials.py` first: it decides which certificate a node presents and which peers it accepts.
 `certificates.py` reads and signs X.509 certificates. It is imported only on demand, because it needs the
-optional library `cryptography`. See decisions 30 and 38.
+optional library `cryptography`.
 """

@@ -6,7 +6,7 @@ function, so a node can merge a key without knowing its declared type. Nothing h
 
 Start with `entries`, which has the state and the merge, and then `kinds`, which binds a declared type to
 entries. The types themselves are in `counters`, `registers` and `sets`. An update edits a `CrdtDraft`, which
-yields a `Delta` that the other replicas apply. See docs/decisions 44 (one merge) and 49 (expiry).
+yields a `Delta` that the other replicas apply.
 """
 
 from .counters import PNCounter

@@ -11,5 +11,5 @@ A write goes to the edge's disk. The client uploads it as a patch, and the centr
 to the map's Log. The reply carries the centre's changes to the keys that the edge subscribes to.
 
 Start with `shared/protocol.py`, and then read `device/client.py` and `centre/session.py`. `extension.py`
-chooses which blocks a node runs. See docs/decisions 47 (edge nodes).
+chooses which blocks a node runs.
 """

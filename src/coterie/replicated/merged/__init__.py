@@ -13,5 +13,4 @@ A write is applied to the local replica, and returns once it is in the journal o
 read it. A write in code that may run again goes through an outbox in the Store instead.
 
 Start with `access/maps.py` and `state/replica.py`. `block.py` assembles the parts on a node.
-See docs/decisions 76 (the engine keeps merged maps) and 46 (causal tokens).
 """

@@ -11,5 +11,5 @@ provider's HTTP gateway:
 An exported workflow is a service with three methods (`exported`), and a `remote` workflow is a client of that
 service. `child` waits for a remote run as a step of a workflow.
 
-Start reading at `route`. See decisions 35 (identity) and 103 (keys and remote runs) in docs/decisions.
+Start reading at `route`.
 """

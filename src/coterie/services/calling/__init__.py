@@ -12,5 +12,5 @@ A call passes through these modules:
 if a node is suspected to be dead. `quorums` and `fallbacks` are two optional ways to make a call.
 `engine_route` reaches the nodes to which there is no direct connection.
 
-Start reading at `binding`. See decision 86 (idempotency keys and replays) in docs/decisions.
+Start reading at `binding`.
 """

@@ -6,8 +6,6 @@ services' type annotations.
 
 Start reading at `server`. `call` translates one call, `schema` converts between protobuf messages and the
 gateway's JSON, and `connection` handles HTTP/2.
-
-See decision 79 in docs/decisions.
 """
 
 from collections.abc import Generator

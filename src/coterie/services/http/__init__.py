@@ -6,6 +6,4 @@ document. The listener and authentication belong to the core's gateway, to which
 routes.
 
 Start reading at `routes`, which turns requests into calls.
-
-See decisions 56 (screening input), 61 (workflows over HTTP) and 78 (the gateway) in docs/decisions.
 """

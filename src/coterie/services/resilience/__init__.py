@@ -7,7 +7,8 @@ arguments, so they are deterministic in tests and in the simulator.
 Start reading at `policy`, which lists the mechanisms in the order in which they apply. Then read `guard`,
 which combines them.
 
-Decision 91 in docs/decisions explains why concurrency limits are fixed rather than adaptive.
+Concurrency limits are fixed, because an adaptive limit starts from a guess, and so refuses bursts that the
+node could have served.
 """
 
 from coterie._core.kernel.rate import Rate

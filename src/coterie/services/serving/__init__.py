@@ -4,6 +4,4 @@ Start reading at `dispatch`, which decodes a request, runs the method, and encod
 method runs, a concurrency limit or `shedding` may reject the call. For an `@idempotent` method, `replies`
 either returns the reply that is stored under the call's idempotency key, or claims the key (`claims`), runs
 the method and stores its reply.
-
-See decisions 53 (claims and executions) and 91 (load shedding) in docs/decisions.
 """

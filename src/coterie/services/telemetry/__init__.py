@@ -3,6 +3,4 @@
 Start reading at `statistics`, which has the counters that the dispatcher updates and `/metrics` exports.
 `tracing` wraps calls in OpenTelemetry spans. `observed` reports each call to the node's observers, and checks
 the app's access rules.
-
-See decisions 39 (tracing) and 40 (metrics) in docs/decisions.
 """

@@ -2,7 +2,6 @@
 
 Start with `temporary`, which has the context manager. The simulator starts its servers with the same modules:
 `programs` finds the PostgreSQL executables, and `folder` manages the data directory.
-See docs/decisions 0065.
 """
 
 from .temporary import temporary_postgres

@@ -12,7 +12,7 @@ The fork sends its SQL to the test's process (`connection`), which executes it a
 `locks` makes that one connection behave as two do under READ COMMITTED. Only `clients` and `orms` know a
 framework.
 
-Start reading at `search`. Decisions 100 and 108 explain the design.
+Start reading at `search`.
 """
 
 from collections.abc import Callable

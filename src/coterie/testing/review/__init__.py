@@ -5,7 +5,7 @@ so it knows which map, service or topic an expression refers to. `source` does t
 uses it to build one model of the application. `questions` and the rules in `mistakes` read only that model.
 
 Start with `program`. `compatibility` is separate: it compares two versions of an app for `coterie check
---against`. See docs/decisions 0075.
+--against`.
 """
 
 from typing import NamedTuple

@@ -37,8 +37,6 @@ Start with `world` and `tape`:
 * `program`: runs a whole app under faults, and checks its guarantees.
 * `diagram`: draws a universe as an HTML page.
 * `database`: PostgreSQL, SQLite and Redis for the app's own data.
-
-The design is explained in docs/decisions 0063 to 0068.
 """
 
 from . import faults as faults

@@ -254,7 +254,8 @@ async def fuzz_frames(inputs: int, seed: int, caplog: pytest.LogCaptureFixture) 
         assert not caplog.records, repr(client)
         sent, violation = read_frames(Side.SERVER, data)
         if str(violation) == "incorrect masking":
-            continue  # aiohttp also reads frames without a mask, see decision 78.
+            # aiohttp also reads frames without a mask. Masks guard against browsers, which always send one.
+            continue
         pings = [each.data for each in sent if each.opcode is Opcode.PING]
         pongs = [each.data for each in answers if each.opcode is Opcode.PONG]
         assert pongs == (pings[: len(pongs)] if client.closed else pings), repr(client)

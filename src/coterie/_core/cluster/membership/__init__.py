@@ -6,8 +6,6 @@ before its lease expires.
 
 Read `membership` first. `block` runs it on a node, `liveness` decides when a node's runs move, and `absence`
 records outages of the engine for the doctor.
-
-See docs/decisions: 36 (names are leased), 69 (eviction) and 94 (when work moves).
 """
 
 from ..members import EventKind, Member, MemberEvent, MemberState

@@ -9,8 +9,6 @@ Moving the runs of a healthy node repeats their steps, which is worse than waiti
   another's silence only if it has itself been in contact with the engine for all of `lease_s`. That also
   holds for a node that has just started, since it cannot know whether there was an outage. A node whose
   contact keeps breaking waits until its periods of contact add up to twice `lease_s`.
-
-See decision 94.
 """
 
 import asyncio

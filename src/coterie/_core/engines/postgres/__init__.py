@@ -11,8 +11,6 @@ pooler.
 
 Read `store.py` first, then `lane.py` and `sql/routines/store.sql` for the path of a commit. The tables
 are in `sql/tables.sql`.
-
-See docs/decisions: 6 (batches), 70 (polls and hints) and 96 (a run is a row).
 """
 
 from ...ports.engine import EngineDescriptor

@@ -10,8 +10,6 @@ operations are stored in the same transaction as the operations, so a follower c
 new leader without it being applied twice.
 
 Read `member.py` first for the two roles, then `writer.py` and `batch.py` for the write path.
-
-See docs/decisions: 2 (one writer).
 """
 
 from ...ports.engine import EngineDescriptor

@@ -4,5 +4,5 @@ The `route` authorizes an edge, and the `block` admits its `session`. The sessio
 (`checks`, `quotas`, and the writer ids in the `registry`), appends it to the map's Log, and replies with the
 changes from `feeds`. `relay` serves strong maps. All sessions of a node share one `state`.
 
-Start with `session`. See docs/decisions 47.
+Start with `session`.
 """

@@ -4,5 +4,5 @@ Map operations go through `bindings` to a local `copy` on the edge's `disk`. The
 over a `connection`, which runs on a `websocket`. Service `calls` go to the centre over `http`, and
 `schedules` run locally. Both kinds of connection may pass through a `proxy`.
 
-Start with `client` and `copy`. See docs/decisions 47.
+Start with `client` and `copy`.
 """

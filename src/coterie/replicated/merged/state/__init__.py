@@ -7,5 +7,5 @@ A `replica` has three layers, and a local write moves down through them:
     logged   is built from the records of the Log alone (`log_state`)
 
 Start with `changes`, and then read `durable` and `replica`. `table` holds the keys, `patches` are the changes
-of edge nodes, and `redo` rebases changes after a restore of the engine. See docs/decisions 76.
+of edge nodes, and `redo` rebases changes after a restore of the engine.
 """

@@ -2,7 +2,7 @@
 
 Each rule recognises only the obvious form of its mistake, and reports nothing when in doubt. Extensions add
 their own rules through `Support.findings`. A rule is a function that takes the `ReviewedProgram` and yields
-`DesignFinding`s; `cycles` is a short example. See docs/decisions 0075.
+`DesignFinding`s; `cycles` is a short example.
 """
 
 from .caches import caches_that_coordinate

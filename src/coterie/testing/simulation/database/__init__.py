@@ -4,5 +4,5 @@ The simulated host `db` speaks PostgreSQL's wire protocol and forwards the work 
 application's SQL runs on PostgreSQL while its connections are subject to simulated faults. Start with `host`.
 `drivers` redirects asyncpg, psycopg and psycopg2 to that host. There, a `session` rewrites each statement
 (`dialect`), and sends it to a `backend` process of the real `server`. `setup` creates the tables once, as a
-template that each simulation copies. Decision 65 explains the design for PostgreSQL, and 64 for SQLite.
+template that each simulation copies.
 """

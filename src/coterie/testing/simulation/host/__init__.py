@@ -5,5 +5,5 @@ application code runs unmodified. The replacements use the `Environment` of the 
 clocks, entropy, host name and files.
 
 Start with `process` and `environment`. `seal` keeps C libraries, which bypass the patches, from reaching real
-servers. See docs/decisions 0063 (threads) and 0064 (the network sandbox, Django and SQLite).
+servers.
 """

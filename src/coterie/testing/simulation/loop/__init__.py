@@ -2,5 +2,4 @@
 
 Start with `loop`. `scope` assigns each callback and task to a simulated process, and `threads` runs real
 threads one at a time, in an order that the loop decides. `tasks` describes waiting tasks for error messages.
-See docs/decisions 0063 (threads) and 0068 (jumps in time).
 """

@@ -9,8 +9,7 @@ A `Campaign` runs many universes with the settings of one `Trial`. In each of th
     checks/       decides whether a promise was broken
     extensions/   adds the recording and the checks that the app's extensions need
 
-These parts share one `Stage`. Start with `scenario.py`, and then read `campaign.py`. Decision 66 explains the
-verdicts, 67 the choice of faults, and 68 the time jumps.
+These parts share one `Stage`. Start with `scenario.py`, and then read `campaign.py`.
 """
 
 from .campaign import Campaign, CampaignProgress, ShrunkFailure

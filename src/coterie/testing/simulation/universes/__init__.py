@@ -1,7 +1,7 @@
 """Runs universes, reproduces them, and shrinks a failing universe to the faults that matter.
 
 A *universe* is one deterministic simulation. A `UniverseRequest` with a seed goes in, and a `Result` comes
-out. Decision 66 explains the verdicts, and 64 the sandbox in which universes run.
+out.
 
 Start with `universe`, which runs one scenario and returns its verdict. `forks` isolates each universe in its
 own process, `fork_server` makes universes reproducible on any machine, `shrink` minimises failures, and

@@ -6,5 +6,5 @@
     replicas      checks eventual and causal maps against `merged_oracle`; `edges` adds the edge nodes
 
 Each check keeps its first failure, and `scenario` raises one of them as a `Violation`. Start with
-`promises.py`. Decision 66 explains what counts as a failure.
+`promises.py`.
 """

@@ -4,5 +4,5 @@
 `FaultInjector` in `aimed` whether an operation should fail, and `upgrade` may restart nodes with a new
 version. Afterwards, `time_jumps` skips ahead to the times that `due_times` finds.
 
-Start with `aimed.py`. Decision 67 explains aimed faults, and 68 time jumps.
+Start with `aimed.py`.
 """

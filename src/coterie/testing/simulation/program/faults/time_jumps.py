@@ -2,7 +2,7 @@
 
 A *jump* consists of *hops*. Each hop advances the clocks of all hosts while the program is idle, and stops at
 the next due time, so that timers fire on time. Heartbeats are skipped, and the leases that they would have
-renewed are extended instead. Decision 68 lists the rejected alternatives.
+renewed are extended instead. The heartbeats of one idle week would take about 25 minutes to simulate.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
--- Keeps the keys that are at their `per_key` limit out of the way of claims. See decision 112.
+-- Keeps the keys that are at their `per_key` limit out of the way of claims.
 --
 -- A claim visits the keys of a queue in turn. If it finds many that are full, it *sets aside* their queued
 -- runs: it adds 100 to their rank, where no claim looks for keys. In their place, rows of `full_keys` stand
