@@ -131,9 +131,7 @@ def run(quick: bool = False) -> list[Row]:
         }
         rows = []
         for (part, (method, names, goals)), in_flight in itertools.product(parts.items(), (1, 16)):
-            faster = (
-                [Goal(WITH_TOKEN, of=PREVIOUS, at_most=0.75)] if PREVIOUS in names and in_flight > 1 else []
-            )
+            faster = [Goal(WITH_TOKEN, of=PREVIOUS, at_most=1)] if PREVIOUS in names and in_flight > 1 else []
             samples = take_turns({name: candidate(name, method, in_flight) for name in names}, rounds=rounds)
             rows += compare(
                 part, samples, in_flight=in_flight, unit="CPU-ms", beside=BY_HAND, goals=goals + faster

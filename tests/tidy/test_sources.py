@@ -46,8 +46,8 @@ NEED_A_PROJECT = {
     f"coterie.django.{name}"
     for name in ("admin", "admin_actions", "backend", "models", "setup", "simulation", "upgrading")
 } | {"coterie.django.management.commands.migrate", "coterie.testing.races.runner"}
-NEEDS_SPARK = "coterie.integrations.spark"
-"""Only `make test-all` installs that."""
+INSTALLED_NIGHTLY = ("coterie.engines.cassandra.", "coterie.integrations.spark")
+"""The modules whose libraries only `make test-all` installs."""
 LATE_IMPORTS = {"__main__.py", "celery/node_process.py", "django/admin.py", "django/apps.py"}
 """The files in which it matters when an import runs: after a signal handler is set, or Django is set up."""
 
@@ -209,7 +209,8 @@ def test_a_decision_does_no_io() -> None:
 @pytest.mark.ci
 def test_every_exported_name_exists_once() -> None:
     for module_info in walk_packages(coterie.__path__, "coterie."):
-        if module_info.name.endswith("__main__") or module_info.name in {*NEED_A_PROJECT, NEEDS_SPARK}:
+        name = module_info.name
+        if name.endswith("__main__") or name in NEED_A_PROJECT or name.startswith(INSTALLED_NIGHTLY):
             continue
         module = import_module(module_info.name)
         exported = list(getattr(module, "__all__", ()))

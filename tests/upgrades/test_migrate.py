@@ -305,7 +305,9 @@ def test_the_printed_sql_gives_the_schema_of_a_new_engine(release: str, postgres
     execute(old, run(old, "migrate", "--sql").stdout)
     new = servers.postgres_url()
     run(new, "migrate")
-    execute(old, "DROP FUNCTION choose_runs")  # It stays, because another app in the schema may still call it.
+    execute(
+        old, "DROP FUNCTION choose_runs"
+    )  # It stays, because another app in the schema may still call it.
     assert dump(old, "--schema-only") == dump(new, "--schema-only")
     assert run(old, "runs").returncode == 0
 

@@ -21,6 +21,7 @@ from django.db import DEFAULT_DB_ALIAS, connections, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.models.sql.compiler import SQLCompiler
 from django.db.transaction import atomic
+lazy from django.db.backends.postgresql.psycopg_any import IsolationLevel
 
 from ..connection import Cursor, RemoteDatabase, TrialConnection
 from ..database import BorrowedConnection, Result, check_vendor, execute_on
@@ -161,8 +162,6 @@ class _Wrapper(BaseDatabaseWrapper):
         options = self.settings_dict["OPTIONS"]
         if self.vendor == "sqlite":
             return str(options.get("transaction_mode")).upper() in {"IMMEDIATE", "EXCLUSIVE"}
-        from django.db.backends.postgresql.psycopg_any import IsolationLevel
-
         return options.get("isolation_level") in {IsolationLevel.REPEATABLE_READ, IsolationLevel.SERIALIZABLE}
 
     # The methods that Django expects of a backend.
