@@ -114,7 +114,7 @@ install_compose() {
   ln -sf "$(find "$VENV/compose" -type f -name docker-compose | head -1)" "$BIN"
 }
 
-# Docker, Kubernetes, and a Debian from which tests/deployment/test_real_containers.py makes its base images.
+# Docker, Kubernetes, and the Debian and Python of which tests/deployment/test_real_containers.py makes base images.
 install_containers() {
   [ "$(id -u)" = 0 ] || fail "Real containers need root."
   local place=$VENV/containers libraries
@@ -129,12 +129,14 @@ EOF
   # Compose 2 still works with the API of Debian 12's Docker 20.10.
   [ -x "$place/conda/bin/kubelet" ] || conda_install "$place/conda" docker-compose=2 etcd \
     kubernetes-client=1.34 kubernetes-node=1.34 kubernetes-server=1.34
+  # Debian's Python is too old for Coterie. This one is made for its place in the stand-in, /opt/python.
+  [ -x "$place/python/bin/python3.15" ] || conda_install "$place/python" python=3.15 --relocate-prefix /opt/python
   [ ! -f "$place/debian.tar" ] || return 0
-  # Debian 13 has Python 3.13 and PostgreSQL 17, like the images that it stands in for. It must not have tini,
-  # which our images have to install themselves.
+  # Debian 13 has PostgreSQL 17, like the image that it stands in for. It must not have tini, which our images
+  # have to install themselves, nor a compiler, which python:3.15-slim lacks too.
   # shellcheck disable=SC2016 # mmdebstrap gives its hooks the new root folder as $1.
   "$place/usr/bin/mmdebstrap" --quiet --variant=minbase --dpkgopt=force-unsafe-io --dpkgopt=force-confold \
-    --include=ca-certificates,passwd,postgresql-17,procps,python-is-python3,python3-venv \
+    --include=ca-certificates,passwd,postgresql-17,procps \
     --essential-hook='mkdir -p "$1/etc/postgresql-common"' \
     --essential-hook='echo "create_main_cluster = false" >"$1/etc/postgresql-common/createcluster.conf"' \
     trixie "$place/unfinished.tar"

@@ -1,7 +1,7 @@
 """The files in deploy/ work, unchanged, in real Docker and in real pods.
 
-Debian 13 stands in for the base images. Kubernetes has one node, and neither kube-proxy nor DNS. Nothing
-enforces its network policies.
+Debian 13 with conda-forge's Python stands in for the base images. Kubernetes has one node, and neither
+kube-proxy nor DNS. Nothing enforces its network policies.
 """
 
 import shutil

@@ -15,6 +15,7 @@ HERE = Path(__file__).parent
 ROOT = HERE.parents[2]
 TOOLS = ROOT / ".venv/containers"
 DEBIAN = TOOLS / "debian.tar"
+PYTHON = TOOLS / "python"
 SECRETS = {"SECRET_KEY": "test", "POSTGRES_PASSWORD": "test"}
 
 
@@ -31,7 +32,7 @@ def require_real_containers() -> None:
     if any(name == "docker0" for _, name in socket.if_nameindex()):
         not_tested("this machine has its own Docker, whose bridge the test's Docker would delete")
     program("openssl")
-    if not DEBIAN.exists():  # It is installed last.
+    if not (PYTHON.exists() and DEBIAN.exists()):  # They are installed last.
         not_tested("Docker and Kubernetes are not installed; run scripts/install.sh containers")
 
 

@@ -8,9 +8,9 @@ import subprocess
 import sys
 from pathlib import Path
 
-from .host import DEBIAN, HERE, ROOT, Host
+from .host import DEBIAN, HERE, PYTHON, ROOT, Host
 
-STAND_INS = {"python": "python:3.13-slim", "postgres": "postgres:17", "pause": "localhost/pause:1"}
+STAND_INS = {"python": "python:3.15-slim", "postgres": "postgres:17", "pause": "localhost/pause:1"}
 PIP_SETTINGS = {"index-url", "extra-index-url", "trusted-host", "proxy", "timeout", "default-timeout"}
 APT_SETTINGS = ("Acquire::http", "Acquire::Check-")
 PROXY_VARIABLES = {"http_proxy", "https_proxy", "no_proxy"}
@@ -20,6 +20,7 @@ CERTIFICATES = "ssl/certs/ca-certificates.crt"
 def build_images(host: Host, folder: Path) -> None:
     context = shutil.copytree(HERE / "stand_ins", folder / "stand_ins")
     _copy_download_settings(context / "etc")
+    shutil.copytree(PYTHON, context / "python", symlinks=True)
     host.run("docker", "import", DEBIAN, "debian")
     for stage, name in STAND_INS.items():
         _build(host, name, context / "Containerfile", context, f"--target={stage}")
