@@ -126,8 +126,7 @@ install_containers() {
 LD_LIBRARY_PATH="$libraries" XTABLES_LIBDIR="$libraries/xtables" exec "$place/usr/sbin/iptables-nft" "\$@"
 EOF
   chmod +x "$place/usr/sbin/iptables"
-  # Compose 2 still works with the API of Debian 12's Docker 20.10.
-  [ -x "$place/conda/bin/kubelet" ] || conda_install "$place/conda" docker-compose=2 etcd \
+  [ -x "$place/conda/bin/kubelet" ] || conda_install "$place/conda" docker-compose=5 etcd \
     kubernetes-client=1.34 kubernetes-node=1.34 kubernetes-server=1.34
   # Debian's Python is too old for Coterie. This one is made for its place in the stand-in, /opt/python.
   [ -x "$place/python/bin/python3.15" ] || conda_install "$place/python" python=3.15 --relocate-prefix /opt/python
@@ -186,12 +185,13 @@ install_client_generators() {
   local place=$VENV/clients generator
   [ -x "$place/conda/bin/buf" ] || conda_install "$place/conda" buf=1.66 grpcurl=1.9
   ln -sf ../clients/conda/bin/buf ../clients/conda/bin/grpcurl "$BIN"
-  npm_install "$place" typescript@5.9.3 @types/node@24.19.5 openapi-typescript@7.13.0 openapi-fetch@0.17.0 \
-    @bufbuild/protoc-gen-es@2.17.0 @bufbuild/protobuf@2.17.0 @connectrpc/connect@2.3.2 @connectrpc/connect-node@2.3.2
+  # openapi-typescript has TypeScript 5 as a peer dependency.
+  npm_install "$place" typescript@5.9.3 @types/node@26.6.13 openapi-typescript@7.13.0 openapi-fetch@0.17.0 \
+    @bufbuild/protoc-gen-es@2.17.0 @bufbuild/protobuf@2.17.0 @connectrpc/connect@2.4.2 @connectrpc/connect-node@2.4.2
   rm -f "$place/go.mod"
   go -C "$place" mod init example.com/client
-  go -C "$place" get google.golang.org/grpc@v1.85.0 google.golang.org/protobuf@v1.36.12 \
-    github.com/oapi-codegen/runtime@v1.9.1
+  go -C "$place" get google.golang.org/grpc@v1.86.0 google.golang.org/protobuf@v1.36.12 \
+    github.com/oapi-codegen/runtime@v1.10.1
   for generator in google.golang.org/protobuf/cmd/protoc-gen-go@v1.36.12 \
     google.golang.org/grpc/cmd/protoc-gen-go-grpc@v1.6.2 github.com/oapi-codegen/oapi-codegen/v2/cmd/oapi-codegen@v2.9.0; do
     GOBIN=$BIN go install "$generator"
@@ -201,9 +201,8 @@ install_client_generators() {
 # litewitness, btcd, and Go's verifiers of ledgers. Building them takes some minutes.
 install_ledger_verifiers() {
   need go "Building the verifiers of ledgers"
-  local -x GOTOOLCHAIN=go1.27.3
   local program
-  for program in filippo.io/torchwood/cmd/litewitness@v0.10.0 filippo.io/torchwood/cmd/witnessctl@v0.10.0 \
+  for program in filippo.io/torchwood/cmd/litewitness@v0.11.0 filippo.io/torchwood/cmd/witnessctl@v0.11.0 \
     github.com/btcsuite/btcd@v0.26.2; do
     GOBIN=$BIN go install "$program"
   done
