@@ -19,14 +19,14 @@ jobs:
       matrix:
         target: [check, test, test-slow, dist]
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with:
           fetch-depth: 0 # tests/upgrades runs the previous release.
           persist-credentials: false
-      - uses: actions/setup-python@v6
+      - uses: actions/setup-python@v7
         with:
           python-version-file: .python-version
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
         if: matrix.target == 'test-slow' || matrix.target == 'dist'
       # Root installs the system's packages, and makes network namespaces.
       - run: sudo env "PATH=$PATH" make ${{ matrix.target }}
@@ -39,10 +39,10 @@ jobs:
     runs-on: macos-15
     timeout-minutes: 30
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
-      - uses: actions/setup-python@v6
+      - uses: actions/setup-python@v7
         with:
           python-version-file: .python-version
       - run: make test
