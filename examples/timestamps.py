@@ -17,7 +17,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from hashlib import sha256
-from typing import Any
+from typing import Any, cast
+from urllib.error import HTTPError
 
 import aiohttp
 from opentimestamps.calendar import CommitmentNotFoundError, RemoteCalendar
@@ -83,8 +84,8 @@ def complete(ots: bytes) -> bytes | None:
         if promise.uri in CALENDARS:  # A calendar must not send us elsewhere.
             try:
                 part.merge(RemoteCalendar(promise.uri).get_timestamp(part.msg, timeout=10))
-            except CommitmentNotFoundError:
-                pass  # Not yet.
+            except CommitmentNotFoundError as not_yet:
+                cast("HTTPError", not_yet.__context__).close()  # The library leaves the response open.
             except Exception as error:  # noqa: BLE001
                 log.warning("%s does not answer: %r", promise.uri, error)
     return as_ots(proof) if any(ends(proof, BitcoinBlockHeaderAttestation)) else None

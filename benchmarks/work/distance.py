@@ -11,8 +11,8 @@ ten a second. Each producer and each node is a process, and the tasks are empty.
 `a full queue`: both slots of another queue are taken, and three runs wait there.
 `a limited queue`: its `concurrency` is never reached, and `per_node=1` makes each task a claim.
 Each cell has its own server and standby.
-`SQL steps`: one node works off tasks that insert a row, with the default pool. Release 0.4 never waits
-for a pooled connection. `near` has delays of 1 ms, as within one region.
+`SQL steps`: one node works off tasks that insert a row, with the default pool.
+`near` has delays of 1 ms, as within one region.
 """
 
 import asyncio

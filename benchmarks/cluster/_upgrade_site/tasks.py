@@ -34,8 +34,6 @@ def send_load() -> None:
     print("ready", flush=True)
     while not select.select([sys.stdin], [], [], _PAUSE_S)[0]:
         started_at = time.time()
-        # Outside `atomic`, 0.4 does not notify the nodes while another transaction with a start is open.
-        # Tasks then wait up to 2 s for a poll, with or without a migration.
         with transaction.atomic():
             db.start(job, started_at)
         _note_wait("start", started_at)

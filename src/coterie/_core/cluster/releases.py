@@ -29,10 +29,11 @@ async def all_nodes_understand(runtime: Runtime, release: str) -> bool:
     The answer covers only the nodes that run now. Processes that only start runs may be older, and a rollback
     may follow. So the previous release must still read such a form, or safely park its run.
     """
+    view = runtime.bindings.get(MemberView)
     members: Iterable[Member]
-    if view := runtime.bindings.get(MemberView):
+    if view and view.members:
         members = view.members.values()
-    else:
+    else:  # This is a client, or a node whose watch has not delivered the members yet.
         entries = await read_all(runtime.ports.store, members_prefix(runtime.app.name))
         members = (decode_member(entry.value) for entry in entries)
     return all(release_of(member.version) >= release_of(release) for member in members)

@@ -1,17 +1,16 @@
 """An anvil for each test."""
 
 import sys
-from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
 
 sys.path.append(str(Path(__file__).parents[3] / "ledger/simulation/ledger"))
 
-from ethereum_kit import Anvil, started
-
 
 @pytest.fixture
-async def anvil(tmp_path: Path) -> AsyncIterator[Anvil]:
+async def anvil(tmp_path):
+    from ethereum_kit import started  # Every tier imports this file, but only the last one has eth-account.
+
     async with started(tmp_path) as running:
         yield running

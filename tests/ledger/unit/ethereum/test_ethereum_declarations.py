@@ -80,6 +80,7 @@ def test_a_bad_call_is_refused(arguments: tuple[Any, ...]) -> None:
         ChainCall(*arguments)
 
 
+@pytest.mark.ci  # It needs eth-account.
 @pytest.mark.parametrize(
     ("url", "key"),
     [
