@@ -1,7 +1,6 @@
 """A balancer for tests that must know exactly which node gets a call."""
 
 from collections.abc import Sequence
-from itertools import count
 
 from coterie.services.resilience import BalancerTarget, Loads
 
@@ -10,9 +9,10 @@ class RoundRobin:
     """Chooses the targets in turn, whatever their load."""
 
     def __init__(self) -> None:
-        self._turns = count()
+        self._turn = -1
 
     def choose(
         self, targets: Sequence[BalancerTarget], loads: Loads, *, now: float, chance: float, key: str | None
     ) -> BalancerTarget:
-        return targets[next(self._turns) % len(targets)]
+        self._turn += 1
+        return targets[self._turn % len(targets)]

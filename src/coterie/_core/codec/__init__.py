@@ -14,6 +14,7 @@ from .immutable import is_immutable
 from .losses import loss_check
 from .payloads import PLAIN_PAYLOADS, PayloadCodec, PayloadHook, UndecodablePayload
 from .records import record_decoder
+from .screening import check_depth
 from .unknown import Find, field_finder
 from .values import (
     ENCODER,
@@ -46,6 +47,7 @@ __all__ = [
     "UnknownFields",
     "canonical",
     "canonical_digest",
+    "check_depth",
     "codec_for",
     "decodable",
     "encode_hook",

@@ -86,11 +86,16 @@ def shallow(encode: Callable[[Any], bytes]) -> Callable[[Any], bytes]:
 
     def encode_shallow(value: object) -> bytes:
         data = encode(value)
-        if len(data) > _MAX_OWN_DEPTH and len(data.translate(None, _SCALAR_BYTES)) > _MAX_OWN_DEPTH:
-            _containers(_untyped_msgpack(data), _MAX_OWN_DEPTH)
+        check_depth(data)
         return data
 
     return encode_shallow
+
+
+def check_depth(data: bytes) -> None:
+    """Raise `msgspec.DecodeError` if msgpack data is nested more deeply than the application may store it."""
+    if len(data) > _MAX_OWN_DEPTH and len(data.translate(None, _SCALAR_BYTES)) > _MAX_OWN_DEPTH:
+        _containers(_untyped_msgpack(data), _MAX_OWN_DEPTH)
 
 
 def _untyped_msgpack(data: bytes) -> object:

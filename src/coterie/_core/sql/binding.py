@@ -6,6 +6,7 @@ from contextlib import ExitStack
 from functools import cached_property, partial
 from typing import Any, Literal, NamedTuple
 
+from ..concurrency.background import cancel_and_wait, ignore_error
 from ..concurrency.threads import Threads
 from ..effects.error_registry import ErrorRegistry
 from ..effects.stalls import mark_waiting_on
@@ -59,6 +60,7 @@ class TablesBinding:
         self.source = source
         self.errors: ErrorRegistry = runtime.app._errors
         self._threads = Threads(4, "coterie-tables")
+        self._bridged: set[asyncio.Task[Any]] = set()
         self._engine: EngineIdentity | None = None
         self._record = EngineRecord(connector, source)
         # Each test has a new engine, and may reuse its database.
@@ -71,6 +73,17 @@ class TablesBinding:
 
     async def call[T](self, work: Callable[[], T]) -> T:
         """Run blocking code on threads that user code cannot occupy. Raises `Unavailable` on a timeout."""
+        if not self.connector.is_async:
+            return await self._call(work)
+        # Like a thread, it outlives a cancelled caller. A driver that is interrupted may lose a connection.
+        task = asyncio.create_task(self._call(work))
+        self._bridged.add(task)
+        task.add_done_callback(self._bridged.discard)
+        task.add_done_callback(ignore_error)
+        await asyncio.wait([task])
+        return task.result()
+
+    async def _call[T](self, work: Callable[[], T]) -> T:
         try:
             async with asyncio.timeout(_TIMEOUT_S):
                 if self.connector.is_async:
@@ -254,5 +267,6 @@ class TablesBinding:
         """
         self._threads.close()
         for _ in range(_POLLS):
-            if self._threads.busy:
+            if self._threads.busy or self._bridged:
                 await asyncio.sleep(_CLOSE_S / _POLLS)
+        await cancel_and_wait(list(self._bridged))

@@ -335,7 +335,7 @@ def test_the_django_guide_runs(tmp_path: Path) -> None:
     guides = "".join((ROOT / "docs/how-to" / page).read_text() for page in pages)
     blocks = re.findall(r"^```python\n(.*?)^```$", guides, re.DOTALL | re.MULTILINE)
     for block in blocks:
-        name = block.partition("\n")[0].removeprefix("# ")
+        name = block.partition("\n")[0].removeprefix("# ").partition(", ")[0]
         with (tmp_path / name).open("a") as file:
             file.write(block)
     run([sys.executable, "manage.py", "makemigrations", "polls"])

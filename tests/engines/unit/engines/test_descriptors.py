@@ -66,7 +66,11 @@ async def test_another_package_adds_an_engine_by_its_descriptor(site: Path) -> N
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("engine", list(all_engines()), ids=lambda engine: engine.name)
+@pytest.mark.parametrize(
+    "engine",  # Only the last tier compiles the driver of Cassandra.
+    [pytest.param(each, marks=[pytest.mark.nightly] * (each.name == "cassandra")) for each in all_engines()],
+    ids=lambda engine: engine.name,
+)
 def test_every_reference_of_an_engine_descriptor_can_be_loaded(engine: Any) -> None:
     references = engine.open, engine.describe, engine.open_topic, engine.open_rows, engine.guarantees
     for reference in references:

@@ -38,7 +38,7 @@ async def test_a_stuck_key_with_thousands_of_events_stops_no_other(how: str) -> 
     app, numbers, seen = declare(lambda number: "other" if number % 100 == 99 else "stuck")
     mended = asyncio.Event()
 
-    @numbers.subscribe(group="g", dead_letter=False, retry=TWICE)
+    @numbers.subscribe(group="g", dead_letter=False)
     async def handle(number: int) -> None:
         if number == 0 and not mended.is_set():
             assert how == "hangs"

@@ -128,6 +128,7 @@ async def test_operations_that_large_maps_do_not_support_are_refused() -> None:
         assert not await sets.get("s")
 
 
+@pytest.mark.nightly  # It needs the driver of Cassandra.
 async def test_a_map_does_not_move_silently(tmp_path: Path) -> None:
     url, copied = f"sqlite:///{tmp_path}/shop.db", App("shop")
     EventualMap(copied, "counts", PNCounter)

@@ -217,7 +217,8 @@ async def test_a_bad_request_is_refused_with_what_is_wrong(tmp_path: Path) -> No
             ({"grams": [1, "NaN"]}, "grams: nan is not a finite number"),
             ({"size": "huge"}, "'huge'"),
             ({"pet": '{"type": "Dog", "name": "Rex"}, "size": "large"'}, "pet: "),
-            ({"pet": "[" * 100_000}, "recursion"),
+            ({"pet": "[" * 100_000}, "pet: "),
+            ({"pet": "[" * 5000 + "]" * 5000}, "nested too deeply"),
             (b"\x08\x01", "field number 1 of"),
             (b"\xff", "not a valid ShopWeighRequest"),
         ]

@@ -130,7 +130,7 @@ async def test_errors_of_coterie_keep_their_outcome(client: Any, method: str) ->
 @pytest.mark.parametrize(
     ("kind", "name", "message"),
     [
-        ("bug", "ZeroDivisionError", "integer division or modulo by zero"),
+        ("bug", "ZeroDivisionError", "division by zero"),
         ("timeout", "TimeoutError", "of its own"),
         ("text", "OSError", "no file \\udcff"),
     ],

@@ -27,7 +27,8 @@ def of_urllib(status: int, headers: dict[str, str]) -> Exception:
     message = Message()
     for name, value in headers.items():
         message[name] = value
-    return urllib.error.HTTPError("http://catalog.example", status, "", message, None)
+    with urllib.error.HTTPError("http://catalog.example", status, "", message, None) as error:
+        return error
 
 
 class Api:

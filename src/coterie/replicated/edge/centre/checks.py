@@ -1,11 +1,11 @@
 """The centre's authorization and validation of an edge's requests and uploads. No I/O."""
 
-import sys
 from collections.abc import Mapping
 from typing import Any
 
 import msgspec
 
+from coterie._core.codec import check_depth
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.ports.context import current
 from coterie.errors import CorruptData, InvalidConfiguration, PermissionDenied, ProtocolError, TooLarge
@@ -27,7 +27,6 @@ _TYPES = {
     paths.DEADLINE,
 }
 """The CRDT type tags that an edge may upload. An entry of an unknown type could never be deleted."""
-_skip_value = msgspec.msgpack.Decoder(msgspec.Raw).decode
 
 
 def served[T](maps: Mapping[str, T], name: str) -> T:
@@ -99,9 +98,7 @@ def check_value(kind: Kind[Any], key: str, patch: Patch, before: CrdtEntries) ->
 
 def _check_depth(encoded: bytes) -> None:
     """Raise `CorruptData` if a value is nested so deeply that decoding might overflow a deeper stack."""
-    margin = sys.getrecursionlimit() // 2
-    if len(encoded) > margin // 2:
-        try:
-            _skip_value(b"\x91" * margin + encoded)  # Each byte opens an array of one element.
-        except RecursionError:
-            raise CorruptData("it is nested too deeply") from None
+    try:
+        check_depth(encoded)
+    except msgspec.DecodeError, RecursionError:
+        raise CorruptData("it is nested too deeply") from None

@@ -35,6 +35,9 @@ _C_ARES = refused(
 )
 _LIBRARIES: dict[str, Callable[[Patches, ModuleType], None]] = {
     "aiohttp.resolver": lambda patches, module: patches.replace(module, "DefaultResolver", _loop_resolver),
+    "anyio._backends._asyncio": lambda patches, module: patches.simulate(
+        getattr(module, "WorkerThreadPool", None), {"submit": _submit_to_own_pool}
+    ),
     "anyio.lowlevel": lambda patches, module: patches.replace(
         module.RunVar, "_current_vars", _per_host_run_vars
     ),
@@ -157,8 +160,15 @@ def _own_threads(here: Environment, _original: object) -> object:
     return here.executors.get(pools) or here.executors.setdefault(pools, pools.Threads(32, "coterie"))
 
 
+def _submit_to_own_pool(
+    here: Environment, original: Callable[..., object], pool: object, *job: object
+) -> object:
+    """Give each host its own worker threads of anyio, which has one pool for the whole process."""
+    return original(here.executors.get(pool) or here.executors.setdefault(pool, type(pool)()), *job)
+
+
 def _per_host_run_vars(original: property) -> property:
-    """Give each host its own values of anyio's `RunVar`s, such as its threads. All have the same loop."""
+    """Give each host its own values of anyio's `RunVar`s, such as its limiter. All have the same loop."""
 
     def values(variable: object) -> object:
         here = current_environment()
