@@ -7,11 +7,11 @@ from collections.abc import Sequence
 from typing import Any
 
 import click
-from rich import box
-from rich.live import Live
-from rich.spinner import Spinner
-from rich.table import Table
-from rich.text import Text
+lazy from rich import box
+lazy from rich.live import Live
+lazy from rich.spinner import Spinner
+lazy from rich.table import Table
+lazy from rich.text import Text
 
 from .output import console, echo, json_line, on_terminal
 from .supervisor import NodeProcess

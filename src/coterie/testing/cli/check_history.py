@@ -4,7 +4,7 @@ import json
 import sys
 
 import click
-from rich.text import Text
+lazy from rich.text import Text
 
 from coterie._ops.cli.options import CommandWithExamples, as_json, epilog
 from coterie._ops.cli.output import console, print_json, print_table
