@@ -59,6 +59,8 @@ class ReplayedStep(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     """For a timer, the delay that the workflow body requested."""
     on_retry: OnRetry | None = None
     """Whether a retry of the failed run executes the call again, or reuses its outcome."""
+    is_skipped: bool = False
+    """Whether a retry has taken the step back, so that it counts as never called."""
 
 
 class RecordedRun(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -120,6 +122,7 @@ def _step(position: str, record: StepRecord) -> ReplayedStep:
         until=detail.until,
         delay_s=detail.delay_s,
         on_retry=detail.on_retry,
+        is_skipped=detail.is_skipped,
     )
 
 
@@ -191,6 +194,7 @@ async def replay_run(app: App, run: RecordedRun) -> str:
                     until=step.until,
                     delay_s=step.delay_s,
                     on_retry=step.on_retry,
+                    is_skipped=step.is_skipped,
                 )
             ),
         )

@@ -63,6 +63,12 @@ class StepCall(msgspec.Struct, kw_only=True, eq=False):
     """Whether this is a task's only step, which needs no start record and always reports its last error."""
     is_on_the_loop: bool = True
     """False if `function` only passes the work on to a thread or another process."""
+    is_cleanup: bool = False
+    """Whether the body has called the step while it was handling an exception."""
+    is_answer: bool = False
+    """Whether the step answers an update. Its record then counts whatever the value of the answer is."""
+    key_of_task: str = ""
+    """If the step is a task, that task's idempotency key. It is set for the undo."""
 
     @property
     def is_transaction(self) -> bool:
@@ -101,6 +107,10 @@ class SignalType(Protocol):
 
     name: str
     _codec: Codec[Any]
+
+    def _sender_of(self, value: Any, /) -> str:
+        """Return the id under which the sender of a received value waits for an answer, if it does."""
+        ...
 
 
 class WaitCall(msgspec.Struct, frozen=True, eq=False):

@@ -124,10 +124,10 @@ class Replayer:
         call = body.open.get(target)
         try:
             if position != target and not isinstance(call, UndoCall):
-                self.undone.append(target)
+                self._record_undo(target, record)
             elif call is None and position != CANCEL:
-                may_come_later = detail.on_retry is not None
-                if not (detail.until and (may_come_later or position in body.withdrawn)):
+                is_from_before_a_retry = detail.on_retry is not None or detail.is_skipped
+                if not (detail.until and (is_from_before_a_retry or position in body.withdrawn)):
                     self._record_unmatched(position, record, detail)
             elif detail.interrupted and call is not None and target not in body.to_interrupt:
                 self._record_difference(
@@ -139,12 +139,27 @@ class Replayer:
             self.unmatched.add(position)
             self.divergence = self.divergence or stuck
 
+    def _record_undo(self, position: str, undo: StepRecord) -> None:
+        """Handle an undo that the body does not ask for. Unless the run is being undone, it must stop."""
+        self.undone.append(position)
+        if self._run.outcome.cause is None and self.divergence is None:
+            self.divergence = self.body.programming_error or MustPark(
+                f"the step {undo.name.removeprefix('undo ')!r} was undone, but the body relies on it now. "
+                "A retry runs it again, with a new key"
+            )
+
     def _record_unmatched(self, position: str, record: StepRecord, detail: StepDetail) -> None:
         """Handle a record that matches no open call. A call that differs only in arguments still gets it."""
         unrecorded = [call for call in self.body.open.values() if call.position not in self._records]
-        similar = next((call for call in unrecorded if call.name == record.name), None)
+        candidates = (*unrecorded, *self.body.open.values())
+        if answer := next((call for call in candidates if _is_answer(call, record)), None):
+            if not detail.until:
+                self._answer(answer, record, detail)
+            return
+        namesakes = [call for call in unrecorded if _may_be_the_same(call, record, detail)]
+        similar = next(iter(namesakes), None)
         if isinstance(similar, StepCall):
-            if sum(call.name == record.name for call in unrecorded) == 1:
+            if len(namesakes) == 1:
                 self.new_digests[position] = similar.digests[-1]
             self._record_difference(position, f" is {record.name!r} now, but had other arguments when it ran")
             if not detail.until:
@@ -180,6 +195,16 @@ class Replayer:
             stuck = MustPark(f"{step}{difference}. {remedy}")
             self.divergence = self.body.programming_error or stuck
             self.mismatch = position if detail.is_start and self.body.programming_error is None else ""
+
+
+def _is_answer(call: Recorded, record: StepRecord) -> bool:
+    return isinstance(call, StepCall) and call.is_answer and call.name == record.name
+
+
+def _may_be_the_same(call: Recorded, record: StepRecord, detail: StepDetail) -> bool:
+    """Return whether a call may be the recorded one with other arguments."""
+    is_cleanup = isinstance(call, StepCall) and call.is_cleanup
+    return call.name == record.name and (is_cleanup or not detail.is_cleanup)
 
 
 def _result(call: Recorded, record: StepRecord) -> object:

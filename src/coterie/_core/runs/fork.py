@@ -12,8 +12,8 @@ from ..ports.store import ABSENT
 from . import transitions
 from .client import Runs
 from .history import read_history
-from .journal import CANCEL, UNDO, read_detail, step_numbers
-from .state import RunRequest, encode, path_of
+from .journal import CANCEL, START_SUFFIX, UNDO, read_detail, step_numbers
+from .state import GIVEN_KEY, RunRequest, encode, path_of
 
 
 async def fork(runs: Runs, path: str, step: str = "", id_: str = "") -> str:
@@ -45,7 +45,7 @@ async def fork(runs: Runs, path: str, step: str = "", id_: str = "") -> str:
         salt=now,
         context=context_of(None, principal_in(original.request.context)),
         attributes=original.request.attributes,
-        patches=original.request.patches,
+        patches=tuple(each for each in original.request.patches if not each.startswith(GIVEN_KEY)),
         timeout_s=original.request.timeout_s,
         deadline=deadline,
     )
@@ -78,6 +78,8 @@ def _copy_records_before(step: str, records: Mapping[str, StepRecord], path: str
         if 0 < details[position].number < fork_at:
             detail = replace(details[position], copied=True, on_retry=None)
             copies[position] = StepRecord(record.name, record.result, encode(detail))
+        elif details[position].is_skipped:  # Later calls have their positions because of it.
+            copies[position + START_SUFFIX] = record
     # An undo from before the fork point, such as for a loser of `first`, is copied as part of the history. A
     # later undo would leave the new run relying on a step that was undone.
     for position in copies:

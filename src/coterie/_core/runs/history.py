@@ -10,7 +10,7 @@ from ..storage.contention import Attempts
 from ..storage.reading import pages
 from . import transitions
 from .client import Runs
-from .journal import TASK_STEP, UNDO, StepDetail, ordered_records, read_detail, read_journal
+from .journal import TASK_STEP, StepDetail, ordered_records, read_detail, read_journal
 from .keys import RunKeys
 from .payloads import Payloads, is_verbatim
 from .state import RunRecord, Status, encode
@@ -37,24 +37,6 @@ class RunHistory(NamedTuple):
 async def load_journal(runs: Runs, run: RunRecord) -> StoredJournal:
     """Read the journal of a run's current generation."""
     return await load_journal_from(runs.store, runs.keys, runs.payloads(run.path), run)
-
-
-async def was_undone(runs: Runs, run: RunRecord) -> bool:
-    """Return whether a run has ended without an effect, and no retry can give it one any more."""
-    if not run.has_ended or run.has_effects:
-        return False
-    if run.status is Status.CANCELLED:
-        return not run.outcome.retry_risk
-    return await has_undone_itself(runs, run.path)  # The caller's copy may lack the journal.
-
-
-async def has_undone_itself(runs: Runs, path: str) -> bool:
-    """Return whether a run has failed, and has undone all its effects."""
-    stored = await runs.get(path)
-    if stored is None or stored.run.has_effects or stored.run.status is not Status.FAILED:
-        return False
-    positions = list(ordered_records((await load_journal(runs, stored.run)).records))
-    return bool(positions) and positions[-1].endswith(UNDO)
 
 
 async def load_journal_from(store: Store, keys: RunKeys, payloads: Payloads, run: RunRecord) -> StoredJournal:

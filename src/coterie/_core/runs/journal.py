@@ -71,6 +71,10 @@ class StepDetail(msgspec.Struct, frozen=True, array_like=True, omit_defaults=Tru
     """Refers to the run that the step has started, if any. See `tasks/child_links.py`."""
     failed_attempts: tuple[FailedAttempt, ...] = ()
     """The attempts that the last node has retried."""
+    is_cleanup: bool = False
+    """Whether the body has called the step while it was handling an exception."""
+    is_skipped: bool = False
+    """In a start record, that the step counts as never called. The run then has the mark `SKIPS_STEPS`."""
 
     @property
     def is_start(self) -> bool:

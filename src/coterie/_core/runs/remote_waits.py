@@ -4,14 +4,19 @@ import re
 from typing import NamedTuple
 from urllib.parse import urlencode
 
+import msgspec
+
 from ..codec import record_decoder
 from ..effects import StepRecord, read_record
+from ..ports.store import Entry
 from .client import Runs
 from .state import RunRecord, encode
 from .writer import RunWriter
 
 REMOTE_SUFFIX = "-remote/"
 """The suffix of the entry's key. The slash excludes it from replay."""
+END_SUFFIX = f"{REMOTE_SUFFIX}end"
+"""The suffix of the key of a `RemoteEnd`."""
 _DESCRIPTION = re.compile(r"the run (?P<path>\S+) of the app '(?P<app>[^']+)'")
 
 
@@ -42,7 +47,37 @@ class RemoteWait(NamedTuple):
     """Unused. Stored entries have a value at this place."""
 
 
+class RemoteEnd(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
+    """What a step must remember about the end of its remote run, for its undo or for a retry."""
+
+    step_key: str = ""
+    """The idempotency key that the run has used, if it is a task."""
+    retries: int | None = None
+    """If the run has not succeeded, how often it had been retried by then."""
+    needs_restart: bool = False
+    """Whether continuing the run would repeat effects."""
+    may_restart: bool = False
+    """Whether an operator has agreed to that."""
+    is_retrying: bool = False
+    """Whether the request to continue the run may be on its way."""
+
+    def to_record(self) -> StepRecord:
+        """Return the entry for the step's journal."""
+        return StepRecord("end of a remote run", detail=encode(self))
+
+
 _read = record_decoder(RemoteWait, "the wait for a remote run")
+_read_end = record_decoder(RemoteEnd, "the end of a remote run")
+
+
+def end_in(entry: Entry | None) -> RemoteEnd:
+    """Decode the entry at `END_SUFFIX`."""
+    return RemoteEnd() if entry is None else _read_end(read_record(entry.value).detail)
+
+
+async def store_end(writer: RunWriter, step_key: str, end: RemoteEnd) -> None:
+    """Store the end of the remote run of the step whose journal key is `step_key`."""
+    await writer.commit((await writer.journal.put(step_key + END_SUFFIX, end.to_record()),))
 
 
 async def read_wait(writer: RunWriter, step_key: str) -> RemoteWait | None:

@@ -24,7 +24,7 @@ from .mailbox import SignalMessage, draft_signal
 from .options import RunOptions
 from .payloads import INLINE_BYTES
 from .ready_queues import pool_for
-from .state import PENDING, Chunk, Parent, Routing, RunRecord, RunRequest, Status, path_of
+from .state import GIVEN_KEY, PENDING, Chunk, Parent, Routing, RunRecord, RunRequest, Status, path_of
 from .tracing import trace_start
 
 _ENDING_POLLS = 15
@@ -40,6 +40,7 @@ class _Definition(Protocol):
     patches: tuple[str, ...]
     pool: str
     keep_s: float | None
+    has_body: bool
 
 
 class Start(msgspec.Struct, frozen=True):
@@ -59,6 +60,11 @@ class Start(msgspec.Struct, frozen=True):
     """Whether no earlier run can have had this id."""
     parent: Parent | None = None
     chunk: Chunk | None = None
+    has_remote_parent: bool = False
+    given_key: str = ""
+    """See `RunRequest.given_key`."""
+    supersedes: Parent | None = None
+    """A run with this id and this parent is replaced, if it has ended."""
 
     @property
     def path(self) -> str:
@@ -126,6 +132,8 @@ async def _draft_deduplicated(runs: Runs, draft: Draft, start: Start, *, may_cla
     if existing is not None:
         _check_same_principal(existing)
         replaces_it = start.options.unique and (existing.has_ended or existing.is_being_undone)
+        if start.supersedes is not None:
+            replaces_it = existing.has_ended and existing.request.parent == start.supersedes
         if not replaces_it:
             _check_same_arguments(existing, start)
             _check_same_parent(existing, start)
@@ -262,6 +270,9 @@ def new_record(
     salt = now
     if start.is_unique:
         salt = 0
+    patches = workflow.patches
+    if start.given_key:
+        patches = (*patches, GIVEN_KEY + start.given_key)
     request = RunRequest(
         arguments=arguments,
         digest=start.digest,
@@ -269,7 +280,7 @@ def new_record(
         salt=salt,
         context=context_of(trace_start(workflow.name, id_), caller(), request_id()),
         attributes=options.attributes,
-        patches=workflow.patches,
+        patches=patches,
         parent=start.parent,
         chunk=start.chunk,
         unique=options.unique,
@@ -277,6 +288,7 @@ def new_record(
         timeout_s=options.timeout_s or 0,
         deadline=deadline,
         expires=expires,
+        has_remote_parent=start.has_remote_parent,
     )
     queue = ""
     if options.queue is not None:

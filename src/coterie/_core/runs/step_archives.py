@@ -19,6 +19,7 @@ from ..ports.store import Put
 from ..storage.reading import read_all
 from .journal import CHILD, START_SUFFIX, OnRetry, read_detail
 from .payloads import blob_prefix
+from .remote_waits import REMOTE_SUFFIX
 from .state import encode
 from .writer import RunWriter
 
@@ -102,6 +103,12 @@ async def _store_entries(writer: RunWriter, entries: list[_ArchivedEntry]) -> No
         writer.journal.keys.add(put.key)
         puts.append(put)
     await writer.commit(tuple(puts))
+
+
+def has_child(record: StepRecord) -> bool:
+    """Return whether an archived step has started a child run, in this app or in another."""
+    entries = _read_archive(record.result) if record.result else []
+    return any(entry.name.endswith((CHILD, REMOTE_SUFFIX)) for entry in entries)
 
 
 def child_in(record: StepRecord) -> str:

@@ -1,15 +1,21 @@
-"""The link from a step's record to the run that it has started. It omits what can be computed.
+"""The link from a step's record to the run that it has started, and what such a child has left behind.
 
-The link to a child is `name/id`. For `step(task.start)` it is only `name`, since the step's result is the id.
+The link omits what can be computed. For a child it is `name/id`. For `step(task.start)` it is only `name`,
+since the step's result is the id.
 """
 
 import msgspec
+from msgspec.structs import replace
 
+from ..cluster.releases import all_nodes_understand
 from ..effects import StepRecord, read_record
+from ..errors import NotFound
+from ..replay import saga_rules
 from ..runs.client import Runs
-from ..runs.history import load_journal
+from ..runs.history import load_journal, read_history
 from ..runs.journal import CHILD, StepDetail, ordered_records, read_detail
 from ..runs.keys import RunKeys
+from ..runs.starting import Start
 from ..runs.state import RunRecord, path_of
 from ..storage.reading import pages
 from .running_step import salted
@@ -49,3 +55,39 @@ async def read_children(runs: Runs, run: RunRecord) -> list[str]:
     async for entries in pages(runs.store, runs.keys.journal(run.path, run.progress.generation)):
         paths += [read_record(entry.value).name for entry in entries if entry.key.endswith(CHILD)]
     return [path for path in dict.fromkeys(paths) if path]
+
+
+async def with_key_of_step(runs: Runs, start: Start, step_key: str) -> Start:
+    """Give the start of an undo the key of its step, if it starts a task. A workflow has no key."""
+    if start.workflow.has_body or not await all_nodes_understand(runs.runtime, "0.6"):
+        return start
+    return replace(start, given_key=step_key)
+
+
+async def may_have_acted(runs: Runs, run: RunRecord) -> bool:
+    """Return whether a run that has ended may have had an effect that it has not undone."""
+    if run.has_effects or not run.progress.began:
+        return run.has_effects
+    try:
+        run, records = await read_history(runs, run.path)  # The caller's copy may lack the journal.
+    except NotFound:
+        return True
+    if not run.outcome.has_whole_journal:
+        return True
+    for position, step in saga_rules.steps_not_undone(records).items():
+        if saga_rules.has_left_effect(run, step, runs.errors):
+            return True
+        # The records of release 0.5 say of every failed child that it has had no effect.
+        path = linked_child(runs.keys, run, position, records[position])
+        if path and (child := await runs.get(path)) and await may_have_acted(runs, child.run):
+            return True
+    return False
+
+
+async def was_undone(runs: Runs, run: RunRecord) -> bool:
+    """Return whether a run has ended, and counts as a pivot without an effect."""
+    if not run.has_ended:
+        return False
+    stored = await runs.get(run.path)  # The caller's copy may lack the journal.
+    records = {} if stored is None else (await load_journal(runs, stored.run)).records
+    return saga_rules.has_undone_itself(run, records)

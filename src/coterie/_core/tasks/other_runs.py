@@ -16,6 +16,9 @@ from ..runs.starting import Start
 class StartableWorkflow[**P, R](WorkflowDefinition[P, R], ABC):
     """The base class of `DeclaredWorkflow`."""
 
+    former: tuple[StartsRuns, ...] = ()
+    """The same task under each of its `former_names`."""
+
     @abstractmethod
     def to_start(
         self,

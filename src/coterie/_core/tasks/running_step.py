@@ -14,7 +14,8 @@ from ..errors import Diverged, Outcome, Parked
 from ..ports.context import CURRENT, Call, RunInfo
 from ..replay.commands import Arguments, Coro, StepCall
 from ..runs.causes import Cause
-from ..runs.journal import UNDO
+from ..runs.journal import TASK_STEP, UNDO
+from ..runs.keys import RunKeys
 from ..runs.stalls import RunStalls
 from ..runs.state import RunRecord
 from ..runs.writer import RunWriter
@@ -45,8 +46,12 @@ class StepKind(ABC):
         """Give up on the step because of `cause`, and return whether it may have left an effect."""
         return cause.outcome is Outcome.UNKNOWN
 
-    def _remote_run(self, step_key: str) -> str:
-        """Name the run of another app that the step with this idempotency key waits for, if there is one."""
+    async def _key_of_task(self, step: RunningStep) -> str:
+        """Return the idempotency key that a step has used if it is a task, or else an empty string."""
+        return ""
+
+    def _remote_run(self, step_id: str) -> str:
+        """Name the run of another app that the step with this `id` waits for, if there is one."""
         return ""
 
     def _child_link(self, step_name: str) -> str:
@@ -105,9 +110,19 @@ class RunningStep(msgspec.Struct, frozen=True):
         return self.run.record.info(self.attempt)
 
     @property
-    def step_key(self) -> str:
-        """The idempotency key of the step. The step's undo gets the same key."""
+    def id(self) -> str:
+        """Identifies the step and its undo among those of all runs. A child run has it as its id."""
         return salted(self.key, self.run.record)
+
+    @property
+    def step_key(self) -> str:
+        """The idempotency key, which a step shares with its undo.
+
+        A task keeps its own key, which its undo adopts. A task that is an undo is given the key of its step.
+        """
+        if self.call.is_of_a_task:
+            return self.run.record.request.given_key or self.id
+        return self.call.key_of_task or self.id
 
     @property
     def position(self) -> str:
@@ -143,6 +158,11 @@ def mark_without_effect[E: BaseException](error: E) -> E:
 def is_without_effect(error: BaseException) -> bool:
     """Return whether `error` has passed through `mark_without_effect`."""
     return hasattr(error, _WITHOUT_EFFECT)
+
+
+def key_of_task(keys: RunKeys, run: RunRecord) -> str:
+    """Return the idempotency key of a run of a task that is no undo."""
+    return salted(keys.journal(run.path, run.progress.generation) + TASK_STEP, run)
 
 
 def salted(key: str, run: RunRecord) -> str:

@@ -3,6 +3,7 @@
 import asyncio
 import heapq
 import itertools
+from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import NamedTuple, Protocol, cast
 
@@ -10,7 +11,7 @@ from ..cluster.claims import Lost
 from ..concurrency.background import cancel_and_wait
 from ..effects import StepRecord
 from ..replay.body import Body
-from ..replay.commands import Coro, Recorded, SleepCall, StepCall
+from ..replay.commands import Coro, Recorded, SleepCall, StepCall, WaitCall
 from ..replay.ordering import Order
 from ..replay.replayer import Replayer
 from ..runs.exceptions import RunSuspended
@@ -74,6 +75,7 @@ class BodyDriver:
         self._interrupted: dict[str, asyncio.Task[StepRecord] | None] = {}
         """The open calls that are being interrupted, each with the task that was executing it."""
         self._halts: list[BaseException] = []
+        self._open: Mapping[str, Recorded] = {}
 
     @property
     def is_halted(self) -> bool:
@@ -93,12 +95,22 @@ class BodyDriver:
         if self.is_halted:
             raise RunSuspended
 
+    def signal_waits(self) -> list[WaitCall]:
+        """Return the open waits for signals."""
+        return [call for call in self._open.values() if isinstance(call, WaitCall)]
+
+    async def wait_for_end_of(self, calls: Sequence[Recorded]) -> None:
+        """Wait until the body has received or withdrawn one of these open calls, or the run must stop."""
+        while all(call.position in self._open for call in calls) and not self.is_halted:
+            await self.order.changed()
+
     async def drive(self, replayer: Replayer, *, is_recovered: bool, cancel: Coro[StepRecord] | None) -> None:
         """Drive a body until it ends or hits a programming error.
 
         If `cancel` is given, it writes the cancellation record, which the body receives first.
         """
         body = replayer.body
+        self._open = body.open
         if is_recovered:
             self._may_have_started = set(body.open)
         self.order.last = replayer.last

@@ -21,17 +21,17 @@ from ..runs.causes import Cause
 from ..runs.control import cancel
 from ..runs.encoding import decode_run
 from ..runs.exceptions import MustPark
-from ..runs.history import was_undone, with_result_loaded
-from ..runs.journal import CHILD
+from ..runs.history import with_result_loaded
+from ..runs.journal import CHILD, START_SUFFIX, UNDO, read_detail
 from ..runs.payloads import blob_prefix
 from ..runs.starting import Start, start_run
 from ..runs.state import Parent, RunRecord, Status
 from ..runs.watching import wait_until_settled
 from ..runs.writer import RunWriter
-from ..tasks.child_links import link_to_child
+from ..tasks.child_links import link_to_child, linked_child, may_have_acted, was_undone, with_key_of_step
 from ..tasks.handle import read_result
 from ..tasks.hooks import with_inherited_context
-from ..tasks.running_step import RunningStep, StepKind, mark_without_effect
+from ..tasks.running_step import RunningStep, StepKind, key_of_task, mark_without_effect
 from ..tasks.workflow import AnyTemplate
 
 
@@ -48,12 +48,16 @@ class ChildStep(StepKind):
         workflow = self._template.workflow
         parent = step.run.writer
         chosen = self._template.options
-        options = replace(chosen, id=chosen.id or step.step_key)
+        options = replace(chosen, id=chosen.id or step.id)
         if step.timeout_s < math.inf:
             options = replace(options, timeout_s=step.timeout_s)
         template = replace(self._template, options=options)
         start = template.to_start(given.positional, given.keywords, awaited=True)
         start = replace(start, is_unique=not chosen.id, parent=Parent(parent.path, step.key + CHILD))
+        if chosen.id and parent.run.progress.retries:
+            start = replace(start, supersedes=await _stale_link(step, start.path))
+        if step.key.endswith(UNDO):
+            start = await parent.retry_outages(partial(with_key_of_step, parent.runs, start, step.step_key))
         start = with_inherited_context(workflow.presence, start)
         path = await parent.retry_outages(partial(_start, parent, step.key + CHILD, start))
         child = await _wait_for_child(step, path)
@@ -92,7 +96,32 @@ class ChildStep(StepKind):
         child = await _wait_for_child(step, path)
         if child.status is Status.PARKED:
             raise MustPark(f"the child run {path} is parked")
-        return child.has_effects
+        return await parent.retry_outages(partial(may_have_acted, parent.runs, child))
+
+    async def _key_of_task(self, step: RunningStep) -> str:
+        parent = step.run.writer
+        if self._template.workflow.has_body:
+            return ""
+        entry = await _read_entry(parent, step.key + CHILD)
+        if entry is not None and entry.detail:
+            return key_of_task(parent.runs.keys, decode_run(entry.detail))
+        record = parent.records.get(step.position)  # A run that has failed has lost its entries.
+        path = record and linked_child(parent.runs.keys, parent.run, step.position, record)
+        child = await parent.runs.get(path) if path else None
+        return "" if child is None else key_of_task(parent.runs.keys, child.run)
+
+
+async def _stale_link(step: RunningStep, path: str) -> Parent | None:
+    """Return the parent of the run at `path`, if that is a step of this run which a retry has taken back."""
+    parent = step.run.writer
+    existing = await parent.retry_outages(partial(parent.runs.get, path))
+    link = existing and existing.run.request.parent
+    if link is None or not link.key.startswith(parent.journal.prefix):
+        return None
+    position = link.key.removeprefix(parent.journal.prefix).removesuffix(CHILD)
+    record = parent.records.get(position) or parent.records.get(position + START_SUFFIX)
+    is_stale = position == step.position or record is None or read_detail(record.detail).is_skipped
+    return link if is_stale else None
 
 
 async def _read_entry(parent: RunWriter, key: str) -> StepRecord | None:

@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import Awaitable
 from contextlib import aclosing, suppress
 from functools import partial
+from itertools import takewhile
 from typing import NamedTuple
 
 from ..concurrency.background import cancel_and_wait
@@ -15,7 +16,7 @@ from ..runs import transitions
 from ..runs.exceptions import RunSuspended
 from ..runs.hints import POLL_S
 from ..runs.journal import START_SUFFIX, StepDetail, read_detail
-from ..runs.mailbox import Mailbox
+from ..runs.mailbox import Mailbox, PendingSignal
 from ..runs.state import FOREVER_S, RunRecord, encode
 from ..runs.writer import NewRecord
 from .body_driver import BodyDriver
@@ -107,6 +108,10 @@ class Waits:
                 continue
             # Wait for the turn first, so that the wait cannot consume the signal and then lose in `first`.
             await self._driver.wait_for_earlier_records(call)
+            if signal is not None and (rivals := self._waits_for_older(signal, mailbox)):
+                order.drop(call.position)
+                await self._driver.wait_for_end_of(rivals)
+                continue
             if signal is None:
                 value = b""
                 removal = Commit(checks=(mailbox.unchanged,))
@@ -116,6 +121,13 @@ class Waits:
             record = StepRecord(call.name, value, encode(StepDetail(self._clock.time(), number=number)))
             if await self._writer.apply(None, also=removal, new=NewRecord(call.position, record)):
                 return record  # Otherwise another signal has changed the mailbox, so try again.
+
+    def _waits_for_older(self, signal: PendingSignal, mailbox: Mailbox) -> list[WaitCall]:
+        """Return the waits that come first, because their signals were sent before `signal`."""
+        older = {each.name for each in takewhile(lambda each: each is not signal, mailbox.signals)}
+        if not older:
+            return []
+        return [call for call in self._driver.signal_waits() if call.signal.name in older]
 
     async def _watch_mailbox(self, mailbox: Mailbox, until: float) -> bool:
         """Wait in memory if a replay would be costly. Return whether the mailbox has changed in time."""

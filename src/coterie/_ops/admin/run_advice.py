@@ -7,14 +7,15 @@ import msgspec
 from coterie._core.errors import Conflict, CorruptData, NotFound
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.replay.compatibility import Replayed
+from coterie._core.replay.saga_rules import RetryElsewhere, is_ended_child
 from coterie._core.runs.client import Runs, StillEnding
 from coterie._core.runs.journal import read_detail
 from coterie._core.runs.ready_queues import EXTERNAL
 from coterie._core.runs.search import checked_filter, find_runs
 from coterie._core.runs.stalls import has_stalled_step, read_stalls
-from coterie._core.runs.state import RunRecord, Status
+from coterie._core.runs.state import PENDING, RunRecord, Status
 from coterie._core.tasks.block import definitions_of
-from coterie._core.tasks.recovery import ParentIsParked, StoredReply, check_retry, has_acceptable_changes
+from coterie._core.tasks.recovery import StoredReply, check_retry, has_acceptable_changes
 from coterie._core.tasks.task import TaskDefinition
 from coterie._core.telemetry.logs import redact
 
@@ -43,6 +44,8 @@ class Advice(NamedTuple):
 
     actions: list[RunAction]
     retry_refusal: str | None
+    see_run: str | None
+    """The parent or the parked child on which the operator has to act instead."""
 
 
 async def actions_for(runs: Runs, inspected: Inspection) -> Advice:
@@ -55,7 +58,10 @@ async def actions_for(runs: Runs, inspected: Inspection) -> Advice:
         actions = await _alternatives_to_retry(runs, run, refusal)
     if not run.has_ended:
         actions += await _ways_out(runs, inspected)
-    return Advice(actions, None if refusal is None else redact(f"{refusal.message}; {refusal.hint}"))
+    if refusal is None:
+        return Advice(actions, None, None)
+    see_run = refusal.path if isinstance(refusal, RetryElsewhere) else None
+    return Advice(actions, redact(f"{refusal.message}; {refusal.hint}"), see_run)
 
 
 @query("runs count")
@@ -90,12 +96,13 @@ async def _alternatives_to_retry(runs: Runs, run: RunRecord, refusal: Conflict) 
     if isinstance(refusal, StoredReply):
         effect = "call the service again, and repeat the other effects of the failed step"
         return [RunAction("retry", effect, option="restart")]
-    if isinstance(refusal, ParentIsParked):
+    if is_ended_child(run):
         return []
     if await _retry_refusal(runs, run, accept_changes=True) is None:
         return [_ACCEPT_CHANGES]
     if await _retry_refusal(runs, run, restart=True) is None:
-        return [RunAction("retry", "start the failed step over, which repeats its effects", option="restart")]
+        effect = "start the step that has stopped it over, which repeats the effects that were not undone"
+        return [RunAction("retry", effect, option="restart")]
     if run.has_ended and run.request.chunk is None:  # A chunk of a batch cannot be forked either.
         return [RunAction("fork", "start a new run from the beginning, which repeats all effects")]
     return []
@@ -109,6 +116,8 @@ async def _ways_forward(runs: Runs, inspected: Inspection) -> list[RunAction]:
     may_differ = run.status is Status.PARKED and inspected.replayed.problem
     if may_differ and await has_acceptable_changes(runs, run.path):  # A plain retry would park it again.
         actions.append(_ACCEPT_CHANGES)
+    elif run.status is Status.PARKED and (child := _repaired_child(inspected)):
+        actions.append(RunAction("retry", f"its child {child} is no longer parked, so let it continue too"))
     elif run.status in {Status.PARKED, Status.FAILED}:
         point = _retry_point(inspected) if run.status is Status.PARKED else ""
         actions.append(_retry_action(runs, run, f"fix the cause, then retry it{point}"))
@@ -122,6 +131,15 @@ async def _ways_forward(runs: Runs, inspected: Inspection) -> list[RunAction]:
         signals = [name.removeprefix("signal ") for name in names if name.startswith("signal ")]
         actions += [RunAction("signal", f"send it the signal {name!r}, in JSON", name) for name in signals]
     return actions
+
+
+def _repaired_child(inspected: Inspection) -> str | None:
+    """Return the child that has parked a run, if it has continued since."""
+    for step in inspected.steps:
+        has_continued = step.child_status in {Status.DONE, Status.RUNNING, *PENDING}
+        if step.is_open and has_continued and f"{step.child} is parked" in inspected.run.outcome.error:
+            return step.child
+    return None
 
 
 def undone_by_cancel(inspected: Inspection) -> list[str]:

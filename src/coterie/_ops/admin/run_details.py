@@ -54,6 +54,8 @@ class RunDetail(RunSummary, frozen=True, kw_only=True):
     choices: list[RunAction]
     retry_refusal: str | None
     """Why `retry` would refuse the run, and what to do instead."""
+    see_run: str | None
+    """The parent or the parked child on which the operator has to act instead, if any."""
     problem: str | None
     """Why this version of the application cannot continue the run."""
     traceback: str | None
@@ -108,6 +110,7 @@ async def show_run(runtime: Runtime, run: str) -> RunDetail:
         story=_story(inspected, summary, runs.clock.time()),
         choices=advice.actions,
         retry_refusal=advice.retry_refusal,
+        see_run=advice.see_run,
         problem=redact(inspected.replayed.problem) or None,
         traceback=_traceback(inspected),
         would_undo=undone_by_cancel(inspected),

@@ -33,7 +33,8 @@ class TimelineStep(msgspec.Struct, kw_only=True):
     """Steps are numbered in the order in which they finished. An undo has the number of its step."""
     step: str
     state: str
-    """`done`, `undone`, `failed`, `cancelled`, `waited`, `in progress`, `waits` or `next`."""
+    """`done`, `undone`, `failed`, `cancelled`, `waited`, `in progress`, `waits`, `next`, or `skipped` for a
+    step that a retry has taken back."""
     began: float | None = None
     took_s: float | None = None
     attempts: int = 1
@@ -209,6 +210,10 @@ def steps_of(
             steps.append(_recorded(position, records[position], last))
             steps[-1].number = str(numbers.get(position.removesuffix(UNDO), ""))
         last = max(last, details[position].at)
+    for position, detail in details.items():
+        if detail.is_skipped:
+            step = _recorded(position, records[position], last)
+            steps.insert(sum(details[each.position].at <= detail.at for each in steps), step)
     is_running = run.status is Status.RUNNING
     if run.outcome.cause is not None and not run.has_ended and not waiting:
         state = "in progress" if is_running else "next"
@@ -245,7 +250,9 @@ def _recorded(position: str, record: StepRecord, before: float) -> TimelineStep:
     step.has_undo = detail.needs_undo and not position.endswith(UNDO)
     step.failed_attempts = detail.failed_attempts
     step.remote_run = detail.remote_run or None
-    if detail.interrupted:
+    if detail.is_skipped:
+        step.state = "skipped"
+    elif detail.interrupted:
         step.state = "cancelled"
         step.began = before
         step.took_s = max(0.0, detail.at - before)

@@ -288,6 +288,8 @@ def _summary_lines(program: CliProgram, run: RunDetail) -> Iterator[str]:
         yield click.style(f"The program here cannot continue it{told}", fg="yellow")
     if run.retry_refusal:
         yield click.style(f"A retry would be refused: {visible(run.retry_refusal)}", fg="yellow")
+    if run.see_run:
+        yield f"  see that run:\n    {program.suggest(show_run, run=run.see_run)}"
     for each in run.choices:
         flags = {each.option: True} if each.option else {}
         action = _ACTIONS[each.action]

@@ -23,6 +23,7 @@ _MIN_S = 0.0005
 _STYLES = {
     "done": ("█", "#", "green"),
     "undone": ("▓", "<", "yellow"),
+    "skipped": ("▓", "<", "yellow"),
     "failed": ("▒", "x", "red"),
     "cancelled": ("▒", "x", "yellow"),
     "waited": ("░", ".", "blue"),

@@ -89,7 +89,8 @@ export function situation(run) {
       ...(hasError ? failure(run) : wait(run)),
       ...consequences(run),
       "Code mismatch": !ended && problem !== run.note && problem && prose(capitalize(problem)),
-      "Retry refused": retry_refusal && prose(capitalize(retry_refusal.replace(/; `fork`.*/, ""))),
+      "Retry refused": retry_refusal && prose(capitalize(retry_refusal.replace(/; (`fork`|see what).*/, ""))),
+      "Continue at": run.see_run && runLink(run.see_run),
     },
     "strip",
   );
@@ -101,7 +102,7 @@ function failure(run) {
   const { status, note, last_error, due } = run;
   const step = stoppedStep(run);
   const error = status === "parked" ? splitReason(note ?? "").error : (last_error ?? note);
-  const undone = stepsOf(run).filter(({ look }) => look === "undone");
+  const undone = stepsOf(run).filter(({ state }) => state === "undone");
   return {
     Error: status !== "cancelled" && error && highlightError(error),
     Step: step?.kind !== "Task" && step?.step,

@@ -26,6 +26,7 @@ const STATES = {
   done: ["done", "Done"],
   waited: ["done", "Done"],
   undone: ["undone", "Undone"],
+  skipped: ["undone", "Skipped"],
   failed: ["failed", "Failed"],
   cancelled: ["cancelled", "Cancelled"],
   "in progress": ["running", "Running"],

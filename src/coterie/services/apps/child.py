@@ -1,10 +1,13 @@
 """Waits for the run of another app, as a step of a workflow.
 
-The step's key is the id of the remote run, so every attempt and every owner means the same run. Before its
+The step's id is the id of the remote run, so every attempt and every owner means the same run. Before its
 first request, the step stores a `RemoteWait` entry. Without that entry, the run has certainly not started.
 
 The step polls, and pauses for a quarter of the time that it has waited so far. During a long pause, the
 parent is unloaded like any run that sleeps, and the next owner continues here.
+
+A `RemoteEnd` entry says that the step has seen the run fail. If the step is executed again, as after a retry
+of the parent, it has the provider continue the run.
 """
 
 import logging
@@ -20,7 +23,17 @@ from coterie._core.effects.stalls import mark_waiting_on
 from coterie._core.effects.steps import within_scope
 from coterie._core.ports.context import Metadata, enter, leave
 from coterie._core.runs.exceptions import MustPark
-from coterie._core.runs.remote_waits import RemoteWait, delete_wait, read_wait, store_wait
+from coterie._core.runs.journal import UNDO
+from coterie._core.runs.remote_waits import (
+    END_SUFFIX,
+    RemoteEnd,
+    RemoteWait,
+    delete_wait,
+    end_in,
+    read_wait,
+    store_end,
+    store_wait,
+)
 from coterie._core.runs.state import Status
 from coterie._core.tasks.running_step import RunningStep, mark_without_effect
 from coterie.errors import (
@@ -34,7 +47,7 @@ from coterie.errors import (
 )
 
 from .exported import ExportedRuns, RunReport
-from .transport import NEEDS_OPERATOR
+from .transport import NEEDS_OPERATOR, NoRoute
 
 _log = logging.getLogger("coterie.workflows")
 
@@ -64,9 +77,10 @@ class RemoteChild:
         self._clock = self._writer.runs.clock
         self._runs = runs
         self._arguments = arguments
-        self._id = step.step_key
+        self._id = step.id
         self._name = name
         self._wait: RemoteWait
+        self._end = RemoteEnd()
         self._may_have_started = True
 
     async def run(self) -> RunReport:
@@ -82,6 +96,10 @@ class RemoteChild:
             await self._store(RemoteWait(self._name, await self._clock.now()))
         else:
             self._wait = wait
+            self._end = end_in(await self._writer.get(self._step.key + END_SUFFIX))
+            is_wanted = self._is_undo or not self._writer.run.is_being_undone
+            if self._end.retries is not None and is_wanted:
+                await self._retry(self._end.retries)
             report = await self._poll()
         if report is None:
             await self._start()
@@ -98,6 +116,11 @@ class RemoteChild:
         if wait is None:
             return False
         self._wait = wait
+        self._end = end_in(await self._writer.get(self._step.key + END_SUFFIX))
+        if (
+            self._end.is_retrying and self._end.retries is not None
+        ):  # So that it cannot arrive after the undo.
+            await self._retry(self._end.retries)
         report = await self._poll()
         if report is None:
             if not await self._prevent_start():
@@ -108,6 +131,21 @@ class RemoteChild:
             await self._cancel()
         report = await self._wait_for_end(report)
         return report.has_effects
+
+    @property
+    def _is_undo(self) -> bool:
+        return self._step.key.endswith(UNDO)
+
+    async def _retry(self, retries: int) -> None:
+        """Ask the provider to continue the run. If it cannot, the step fails as before."""
+        if not self._end.is_retrying:
+            await self._store(RemoteWait(self._name, await self._clock.now()))  # The timeout begins again.
+            await self._store_end(replace(self._end, is_retrying=True))
+        try:
+            with suppress(NoRoute):  # The provider runs release 0.5, and its team must retry the run.
+                await self._retrying(partial(self._runs.retry, self._id, retries, self._end.may_restart))
+        except CoterieError as error:
+            raise self._lost_track(error) from None
 
     async def _start(self) -> None:
         try:
@@ -126,7 +164,12 @@ class RemoteChild:
         call, token = enter(key=self._id)
         call.metadata = replace(call.metadata or Metadata(), key_age_s=age_s)
         try:
-            await self._runs.start(self._arguments, self._id)
+            try:
+                await self._runs.start_step(
+                    self._arguments, self._id, self._step.step_key if self._is_undo else ""
+                )
+            except NoRoute:  # The provider may run release 0.5.
+                await self._runs.start(self._arguments, self._id)
         except CoterieError as error:
             if error.outcome is Outcome.UNKNOWN:
                 self._may_have_started = True
@@ -164,6 +207,13 @@ class RemoteChild:
             report = await self._poll()
             if report is None:
                 raise self._lost_track("the other app no longer has the run")
+        await self._store_end(
+            RemoteEnd(
+                report.step_key if self._step.call.undo is not None and not self._is_undo else "",
+                retries=None if report.result is not None else report.retries,
+                needs_restart=report.needs_restart,
+            )
+        )
         return report
 
     async def _poll(self) -> RunReport | None:
@@ -215,3 +265,8 @@ class RemoteChild:
     async def _store(self, wait: RemoteWait) -> None:
         await store_wait(self._writer, self._step.key, wait)
         self._wait = wait
+
+    async def _store_end(self, end: RemoteEnd) -> None:
+        if end != self._end:
+            await store_end(self._writer, self._step.key, end)
+            self._end = end

@@ -1,4 +1,4 @@
-"""The service through which other apps start, poll and cancel the runs of an exported workflow."""
+"""The service through which other apps start, poll, retry and cancel the runs of an exported workflow."""
 
 import logging
 from collections.abc import Callable
@@ -6,6 +6,7 @@ from types import new_class
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
 from coterie import Workflow
 from coterie._core.codec import UNENCODABLE
@@ -13,11 +14,14 @@ from coterie._core.effects.error_registry import mark_confidential
 from coterie._core.ports.context import principal_in
 from coterie._core.ranges import DAY_S
 from coterie._core.runs.client import Runs
-from coterie._core.runs.history import was_undone, with_result_loaded
+from coterie._core.runs.history import with_result_loaded
 from coterie._core.runs.stalls import read_stalls
-from coterie._core.runs.state import RunRecord, Status
+from coterie._core.runs.state import RunRecord, Status, StoredRun, checked_id
+from coterie._core.tasks.child_links import may_have_acted, was_undone, with_key_of_step
+from coterie._core.tasks.recovery import needs_restart, retry_for_remote_parent
+from coterie._core.tasks.running_step import key_of_task
 from coterie._ops.http.problems import internal_problem, problem_of
-from coterie.errors import CorruptData, InvalidArgument, Outcome, Unavailable
+from coterie.errors import Conflict, CorruptData, InvalidArgument, Outcome, Unavailable
 
 from ..policies import idempotent
 
@@ -43,6 +47,12 @@ class RunReport(msgspec.Struct, frozen=True):
     """Whether the run has ended without an effect, and no retry can give it one."""
     is_stalled: bool = False
     """Whether the run has waited for over a minute without using attempts."""
+    step_key: str = ""
+    """The idempotency key of a task that has ended, which the undo of the caller's step needs."""
+    retries: int = 0
+    """How often a run that has not succeeded had been retried."""
+    needs_restart: bool = False
+    """Whether such a run can only be started over, which repeats its effects."""
 
     @property
     def obstacle(self) -> str:
@@ -61,7 +71,7 @@ class RunReport(msgspec.Struct, frozen=True):
 
 
 class ExportedRuns[A]:
-    """Starts, polls and cancels the runs of a workflow. Each caller sees only its own runs."""
+    """Starts, polls, retries and cancels the runs of a workflow. Each caller sees only its own runs."""
 
     _workflow: Callable[[], Workflow[..., Any]]
 
@@ -71,21 +81,44 @@ class ExportedRuns[A]:
         handle = await self._workflow().options(id=id).start(**_by_name(arguments))
         return handle.id
 
+    @idempotent
+    async def start_step(self, arguments: A, id: str, undoes: str = "") -> None:  # noqa: A002
+        """Start a run as a step of the caller's workflow. An undo passes the idempotency key of its step."""
+        starter = self._workflow().options(id=id)
+        start = replace(starter._template.to_start((), _by_name(arguments)), has_remote_parent=True)
+        if undoes:
+            start = await with_key_of_step(
+                self._workflow()._definition.runs(), start, checked_id("a step", undoes)
+            )
+        await starter._start(start)
+
+    @idempotent(by_nature=True)
+    async def retry(self, id: str, retries: int, restart: bool = False) -> None:  # noqa: A002
+        """Continue a step's run that has not succeeded. With its reported `retries`, this counts once."""
+        if stored := await self._find(id):
+            runs = self._workflow()._definition.runs()
+            try:
+                await retry_for_remote_parent(runs, stored.run.path, retries, restart=restart)
+            except Conflict as refusal:  # The reason may name what the caller must not see.
+                _log.warning("cannot retry the run %s for another app: %s", stored.run.path, refusal)
+
     @idempotent(by_nature=True)
     async def poll(self, id: str) -> RunReport | None:  # noqa: A002
         """Return the state of a run and its outcome, or null if there is no such run."""
-        workflow = self._workflow()
-        runs = workflow._definition.runs()
-        stored = await runs.get(workflow.handle(id).path)
-        if stored is None or not runs.may_access(workflow.name, id, principal_in(stored.run.request.context)):
+        definition = self._workflow()._definition
+        runs = definition.runs()
+        stored = await self._find(id)
+        if stored is None:
             return None
         if not stored.run.has_ended:
             stalls = await read_stalls(runs, stored.run)
             is_stalled = bool(stalls) and runs.clock.time() - stalls[0].stall.since > _LONG_WAIT_S
             return RunReport(stored.run.status.value, is_stalled=is_stalled)
         if stored.run.status is Status.DONE:
-            return RunReport(Status.DONE.value, await self._result(runs, stored.run), has_effects=True)
-        return await self._report_failure(runs, stored.run)
+            report = RunReport(Status.DONE.value, await self._result(runs, stored.run), has_effects=True)
+        else:
+            report = await self._report_failure(runs, stored)
+        return report if definition.has_body else replace(report, step_key=key_of_task(runs.keys, stored.run))
 
     @idempotent(by_nature=True)
     async def cancel(self, id: str, arguments: A | None = None) -> None:  # noqa: A002
@@ -94,6 +127,15 @@ class ExportedRuns[A]:
         if arguments is not None:  # Take the id with a run that is cancelled before it is due.
             await workflow.options(id=id, after_s=_NEVER_S).start(**_by_name(arguments))
         await workflow.handle(id).cancel()
+
+    async def _find(self, id_: str) -> StoredRun | None:
+        """Return a run, if the caller has started it."""
+        workflow = self._workflow()
+        runs = workflow._definition.runs()
+        stored = await runs.get(workflow.handle(id_).path)
+        if stored and runs.may_access(workflow.name, id_, principal_in(stored.run.request.context)):
+            return stored
+        return None
 
     async def _result(self, runs: Runs, run: RunRecord) -> str:
         """Return the result in JSON. If this node cannot read it, the caller must wait for one that can."""
@@ -110,7 +152,8 @@ class ExportedRuns[A]:
             )
             raise mark_confidential(unreadable, is_secret=False) from None
 
-    async def _report_failure(self, runs: Runs, run: RunRecord) -> RunReport:
+    async def _report_failure(self, runs: Runs, stored: StoredRun) -> RunReport:
+        run = stored.run
         found = None
         try:
             self._workflow()._definition.result_of(run)
@@ -120,8 +163,10 @@ class ExportedRuns[A]:
         return RunReport(
             run.status.value,
             problem=msgspec.json.encode(problem).decode(),
-            has_effects=run.has_effects,
+            has_effects=await may_have_acted(runs, run),
             was_undone=await was_undone(runs, run),
+            retries=run.progress.retries,
+            needs_restart=run.is_child and await needs_restart(runs, stored),
         )
 
 

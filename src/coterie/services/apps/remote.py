@@ -22,7 +22,7 @@ from coterie._core.kernel.remote_methods import describe_with
 from coterie._core.replay.commands import Arguments, Coro
 from coterie._core.replay.definition import WorkflowDefinition
 from coterie._core.runs.causes import Cause
-from coterie._core.runs.remote_waits import describe_remote_run
+from coterie._core.runs.remote_waits import END_SUFFIX, describe_remote_run, end_in
 from coterie._core.runs.watching import in_time
 from coterie._core.tasks.running_step import RunningStep, StepKind, mark_without_effect
 from coterie.errors import CoterieError, DeadlineExceeded, InvalidArgument, NotFound, RemoteError
@@ -37,7 +37,7 @@ from .transport import NEEDS_OPERATOR
 
 _log = logging.getLogger("coterie.workflows")
 
-_UNDECLARED_HINT = "that app's `coterie runs show` has the details, and only that app can retry the run"
+_UNDECLARED_HINT = "that app's `coterie runs show` has the details"
 
 
 class _Provided[R](NamedTuple):
@@ -231,14 +231,14 @@ class RemoteWorkflow[**P, R](StepKind, Synchronous):
 
     # The interface `StepKind`.
 
-    def _remote_run(self, step_key: str) -> str:
-        return self._provided.describe(step_key)
+    def _remote_run(self, step_id: str) -> str:
+        return self._provided.describe(step_id)
 
     async def _attempt(self, step: RunningStep, given: Arguments) -> R:
         report = await self._child(step, given).run()
         if report.result is not None:
-            return self._provided.result(step.step_key, report.result)
-        error = self._provided.error(step.step_key, report)
+            return self._provided.result(step.id, report.result)
+        error = self._provided.error(step.id, report)
         raise mark_without_effect(error) if report.was_undone else error
 
     async def _settle(self, step: RunningStep, cause: Cause) -> bool:
@@ -249,6 +249,9 @@ class RemoteWorkflow[**P, R](StepKind, Synchronous):
             return False
         return await child.settle()
 
+    async def _key_of_task(self, step: RunningStep) -> str:
+        return end_in(await step.run.writer.get(step.key + END_SUFFIX)).step_key
+
     def _child(self, step: RunningStep, given: Arguments) -> RemoteChild:
         arguments = self._provided.arguments(given.positional, given.keywords)
         return RemoteChild(
@@ -256,7 +259,7 @@ class RemoteWorkflow[**P, R](StepKind, Synchronous):
             self._provided.runs,
             arguments,
             provider=self._provided.provider,
-            name=self._remote_run(step.step_key),
+            name=self._remote_run(step.id),
         )
 
 

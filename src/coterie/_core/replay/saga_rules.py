@@ -1,0 +1,347 @@
+"""The rules that make a saga all or nothing, as decisions about a run and its journal. No I/O.
+
+The worker applies them when a step or a body fails, and `tasks/recovery.py` when a run is retried. The manual
+states them for users in `docs/explanations/sagas.md`, and `tests/system/sagas` checks them on random
+workflows. The sixth rule, on the order of messages, needs no journal: see `worker/waits.py`.
+"""
+
+import math
+from collections.abc import Collection, Mapping
+from typing import Literal, NamedTuple
+
+from msgspec.structs import replace
+
+from ..effects import StepRecord
+from ..effects.error_registry import ErrorRegistry
+from ..errors import Cancelled, Conflict, Outcome
+from ..runs.exceptions import MustPark
+from ..runs.journal import (
+    CANCEL,
+    SIGNAL,
+    START_SUFFIX,
+    TASK_STEP,
+    TIMER,
+    UNDO,
+    OnRetry,
+    StepDetail,
+    ordered_records,
+    read_detail,
+)
+from ..runs.state import LATEST, RunRecord, Status, encode
+from .body import BODY_RAISED, Body
+from .replayer import Replayer
+
+type Records = Mapping[str, StepRecord]
+
+# Rule 1: All or nothing. A run that succeeds relies on no undone step. A run that fails or is cancelled has
+# undone every step that has an `undo` and may have acted. `Body.undoable` lists those steps.
+
+
+def undos_since(records: Records, failed: Collection[str]) -> list[StepRecord]:
+    """Return the undos since the first failed call. An earlier one, as for a loser of `first`, is history."""
+    failed_at = first_number(records, failed)
+    undos = (record for position, record in records.items() if position.endswith(UNDO))
+    return [record for record in undos if read_detail(record.detail).number >= failed_at]
+
+
+def check_nothing_undone(run: RunRecord, records: Records, failed: Collection[str]) -> None:
+    """Refuse to continue a run at the calls in `failed`, if it has undone a step since then."""
+    if undone := undos_since(records, failed):
+        name = undone[0].name.removeprefix("undo ")
+        raise Conflict(
+            f"the run {run.path} has undone its step {name!r}, so it cannot be retried", hint=fork_hint(run)
+        )
+
+
+def check_nothing_left_behind(records: Records) -> None:
+    """Park a run if a step from before a retry needs an undo, but the body has not reached it again."""
+    names = []
+    for record in ordered_records(records).values():
+        detail = read_detail(record.detail)
+        if detail.on_retry is OnRetry.REUSE and detail.needs_undo and not detail.copied:
+            names.append(repr(record.name))
+    if names:
+        raise MustPark(
+            f"all steps were undone except for {', '.join(names)}, which had finished before the retry, "
+            "and which the body has not called again since. Undo the rest by hand, and terminate the run"
+        )
+
+
+# Rule 2: A step is a step. To its parent, a child run is one step, which may have acted if one of its own
+# steps has. The undo gets the key with which the step has acted: see `RunningStep.step_key`.
+
+
+def steps_not_undone(records: Records) -> dict[str, StepDetail]:
+    """Return the steps of a run that it has not undone, by position."""
+    details = {position: read_detail(record.detail) for position, record in records.items()}
+    return {
+        position: detail
+        for position, detail in details.items()
+        if (detail.arguments or position == TASK_STEP)
+        and not (position.endswith(UNDO) or position + UNDO in records or detail.is_skipped)
+    }
+
+
+def has_left_effect(run: RunRecord, step: StepDetail, errors: ErrorRegistry) -> bool:
+    """Return whether a step that was not undone may have had an effect."""
+    cause = step.cause
+    if cause is None or cause.after_effect:
+        return True
+    is_function_of_a_body = step.arguments and not step.child and not step.remote_run
+    is_only_attempt = step.attempts == 1 and not run.ownership.interruptions and not run.progress.retries
+    if is_function_of_a_body and is_only_attempt and errors.declares(cause.code):
+        return False  # It has refused. Otherwise hardly any child would count as having undone itself.
+    return cause.outcome is Outcome.UNKNOWN
+
+
+# Rule 3: A child belongs to its parent. Once it has ended, only the parent's retry continues it.
+
+
+class RetryElsewhere(Conflict):
+    """A retry is refused, and the way forward is another run: its parent, or its parked child."""
+
+    def __init__(self, message: str, *, path: str | None) -> None:
+        super().__init__(message, hint=f"see what can be done with {path or 'that run in its app'}")
+        self.path: str | None = path
+        """The other run, unless it belongs to another app."""
+
+
+def is_ended_child(run: RunRecord) -> bool:
+    """Return whether a run is a child that has ended without success."""
+    return run.is_child and run.status in {Status.FAILED, Status.CANCELLED}
+
+
+def check_is_no_ended_child(run: RunRecord) -> None:
+    """Refuse to retry a child alone. Its parent may have undone itself, or taken another path."""
+    if is_ended_child(run):
+        parent = None if run.request.parent is None else run.request.parent.path
+        raise RetryElsewhere(
+            f"the run {run.path} is a step of {parent or 'a run of another app'}, and continues only with it",
+            path=parent,
+        )
+
+
+def stops_its_parent(
+    parent: RunRecord, position: str, child: RunRecord, errors: ErrorRegistry, *, is_reopened: bool
+) -> bool:
+    """Return whether the end of the child at `position` would stop a parked run again."""
+    cause = child.outcome.cause
+    if cause is None or not child.has_ended:
+        return False
+    if position.endswith(UNDO):
+        return True
+    if parent.is_being_undone:
+        return False
+    return is_reopened or (bool(parent.progress.pivot) and not errors.declares(cause.code))
+
+
+# Rule 4: After a pivot, a run only goes forward. It is parked instead of undone.
+
+
+def check_may_be_undone(run: RunRecord, cause: object) -> None:
+    """Park a run whose body has failed after its pivot."""
+    if pivot := run.progress.pivot:
+        raise MustPark(
+            f"the run failed after its pivot {pivot!r}, so nothing is undone: {cause}. "
+            "Handle the error in the body and retry the run, or terminate it"
+        )
+
+
+def has_undone_itself(run: RunRecord, records: Records) -> bool:
+    """Return whether a child that has ended counts as a pivot without an effect.
+
+    Its steps that are neither a pivot nor have an undo do not count. If it has failed with nothing to undo,
+    it can still be continued, so its parent is parked.
+    """
+    if run.has_effects:
+        return False
+    if run.status is Status.CANCELLED:
+        return not run.outcome.retry_risk
+    finished = _finished(records)
+    return bool(finished) and next(reversed(finished)).endswith(UNDO)
+
+
+# Rule 5: A parked run has a way out. So a failed run is parked only if a retry could continue it, and a retry
+# takes back what the body has done because of its failure.
+
+_CLEANED_UP = "has run steps after its failure, as in an `except` block, and they may have undone others"
+_READ_THE_CLOCK = "has called now() after a step failed, so a retry may repeat later steps with another time"
+
+
+def prefers_parking(
+    chosen: Literal["undo", "park"] | None, body: Body, error: BaseException, records: Records
+) -> bool:
+    """Return whether a body that has raised `error` should wait for a fix. `chosen` is its `failed=`."""
+    is_expected = body.errors.find(error) is not None or isinstance(error, Cancelled)
+    if is_expected or not body.failures.is_from_a_step(error):
+        return False
+    if chosen is not None:
+        return chosen == "park"
+    # A signal cannot be received again. But with nothing to undo, even a failed run can be retried.
+    has_signal = any(position.startswith(SIGNAL) and records[position].result for position in records)
+    return has_signal and bool(body.undoable)
+
+
+class RetryPoint(NamedTuple):
+    """The positions of the calls that have failed a run, and its `RunOutcome.retry_risk`."""
+
+    failed: Collection[str] = ()
+    risk: str = ""
+
+    def is_safe(self, records: Records) -> bool:
+        """Return whether a retry could continue here: there is no risk, and nothing was undone since."""
+        return not self.risk and bool(self.failed) and not undos_since(records, self.failed)
+
+
+def find_retry_point(body: Body, records: Records) -> RetryPoint:
+    """Return where a retry would continue a body that has failed or was cancelled."""
+    finished = _finished(records)
+    failed = _failed_calls(body, finished)
+    if failed:
+        first = min((finished[position] for position in failed), key=lambda detail: detail.number)
+        later = {position for position, detail in finished.items() if detail.number > first.number}
+        # The steps that were cancelled because of the failure are still to be done.
+        failed |= {position for position in later & body.failures.cancelled if finished[position].cause}
+        if later - failed and body.clock_read_at >= first.at:
+            return RetryPoint(failed, _cleanup_risk(body) or _READ_THE_CLOCK)
+    return RetryPoint(failed, _cleanup_risk(body))
+
+
+def _failed_calls(body: Body, finished: Mapping[str, StepDetail]) -> set[str]:
+    # The final undos are included, so that a retry knows them from earlier ones.
+    failed = {CANCEL, *(position + UNDO for position in body.undoable)}
+    if body.ended is not None and body.ended.raised is not None:
+        steps = body.failures.positions_behind(body.ended.raised)
+        timers = [position for position in finished if position.startswith(TIMER)]
+        failed |= steps
+        if not steps and timers and isinstance(body.ended.error, TimeoutError):
+            failed.add(max(timers, key=lambda position: finished[position].number))
+    return failed & finished.keys()
+
+
+def _cleanup_risk(body: Body) -> str:
+    ended = body.ended
+    if ended is None or ended.raised is None:
+        return "was stuck or has ignored its timeout, so a retry may take another path"
+    if body.failures.has_cleaned_up_after(ended.raised):
+        return _CLEANED_UP
+    return ""
+
+
+class Reactions(NamedTuple):
+    """What a body has done because of a bug that is now fixed, as when a `TaskGroup` cancels its tasks."""
+
+    since: float
+    """The sequence number of the first record that a retry takes back."""
+    interrupted: set[str]
+    """The steps that a retry executes again, with their keys."""
+    undone: set[str]
+    """The steps that count as never called. The same calls get new keys."""
+
+
+def find_reactions(run: RunRecord, records: Records, replayer: Replayer) -> Reactions | None:
+    """Return the reactions in the journal of a parked run, which `replayer` has just replayed."""
+    finished = _finished(records)
+    stray = replayer.unmatched | {position + UNDO for position in replayer.undone}
+    first = next((position for position in finished if position in stray), None)
+    if first is None or run.is_being_undone:
+        return None
+    is_reaction = first.endswith(UNDO) or finished[first].interrupted or finished[first].is_cleanup
+    if not is_reaction and not run.outcome.error.startswith(BODY_RAISED):
+        return None  # The code has changed, and restoring it is the way out.
+    since = finished[first].number
+    for position in reversed(finished):
+        if position.endswith(UNDO) and finished[position].number >= since:
+            since = min(since, finished[position.removesuffix(UNDO)].number)
+    later = {position for position, detail in finished.items() if detail.number >= since}
+    undone = {position for position in later if position + UNDO in finished}
+    return Reactions(
+        since, {position for position in later - undone if finished[position].interrupted}, undone
+    )
+
+
+def without_reactions(records: Records, reactions: Reactions) -> dict[str, StepRecord]:
+    """Return a journal without the steps in `reactions`. A step that then matches no call was a cleanup."""
+    left_out = reactions.interrupted | reactions.undone
+    return {
+        position: record
+        for position, record in records.items()
+        if position.removesuffix(START_SUFFIX).removesuffix(UNDO) not in left_out
+    }
+
+
+def cleanup_steps(run: RunRecord, records: Records, replayer: Replayer, *, restart: bool) -> set[str]:
+    """Return the steps that a replay `without_reactions` does not call, if a retry may skip them.
+
+    They may have undone other work, so the run must be cancelled. After a pivot, `restart` repeats them.
+    """
+    finished = _finished(records)
+    cleanup = [
+        position for position in finished if position in replayer.unmatched and finished[position].arguments
+    ]
+    if cleanup and not (restart and run.progress.pivot):
+        hint = f"if the code has changed by mistake, restore it. Otherwise, {fork_hint(run)}"
+        if run.progress.pivot:
+            hint = "check what that step has done. A retry with restart calls it again where the body does"
+        raise Conflict(
+            f"the run {run.path} has called {records[cleanup[0]].name!r} where the body does not call it now, "
+            "as in a `finally` block after a bug",
+            hint=hint,
+        )
+    return set(cleanup)
+
+
+def reopened(
+    records: Records, since: float, *, dropped: Collection[str] = (), skipped: Collection[str] = ()
+) -> dict[str, StepRecord]:
+    """Return the journal with which a run continues from the sequence number `since`.
+
+    Later calls are executed again if they are marked so, and otherwise keep their outcomes but lose their
+    place in the order. Timers that had not fired by then begin again.
+    """
+    journal = {}
+    for position, record in ordered_records(records).items():
+        detail = read_detail(record.detail)
+        if detail.until:
+            if detail.is_start or detail.on_retry is not None:
+                journal[position + START_SUFFIX] = record
+        elif position in skipped:
+            journal[position + START_SUFFIX] = _skipped(record, detail)
+        elif detail.number < since:
+            journal[position] = record
+        elif not (
+            position in dropped or position == CANCEL or position.startswith(TIMER) or position.endswith(UNDO)
+        ):
+            if detail.on_retry is OnRetry.EXECUTE:
+                detail = replace(detail, cause=None, interrupted=False, copied=False)
+            else:
+                detail = replace(detail, on_retry=OnRetry.REUSE)
+            detail = replace(detail, number=0, until=LATEST)
+            journal[position + START_SUFFIX] = StepRecord(record.name, record.result, encode(detail))
+    return journal
+
+
+def _skipped(record: StepRecord, old: StepDetail) -> StepRecord:
+    detail = StepDetail(old.at, old.arguments, took_s=old.took_s, until=LATEST, is_skipped=True)
+    return StepRecord(record.name, b"", encode(detail))
+
+
+def fork_hint(run: RunRecord) -> str:
+    """Return the alternative to a retry that is refused."""
+    if run.has_ended:
+        return "`fork` starts a new run, from the beginning or from a step"
+    return (
+        "`cancel` undoes the run. If you `fork` it from a step instead, then `terminate` it, because "
+        "`cancel` would undo what the fork has reused"
+    )
+
+
+def first_number(records: Records, positions: Collection[str]) -> float:
+    """Return the lowest sequence number among these records, or infinity."""
+    return min((read_detail(records[position].detail).number for position in positions), default=math.inf)
+
+
+def _finished(records: Records) -> dict[str, StepDetail]:
+    """Return the details of the calls that have an outcome, in their order."""
+    details = {position: read_detail(record.detail) for position, record in ordered_records(records).items()}
+    return {position: detail for position, detail in details.items() if not detail.until}
