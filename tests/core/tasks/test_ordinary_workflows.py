@@ -445,7 +445,7 @@ async def test_a_retry_with_writes_shows_what_it_waits_for() -> None:
     await asyncio.sleep(60)
     error = (await run.status()).error
     assert "has repeated 'put'" in error
-    assert "limit those with a queue" in error
+    assert "belong in a workflow or a batch" in error
 
 
 @app.task

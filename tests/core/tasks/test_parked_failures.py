@@ -257,11 +257,18 @@ async def parent() -> None:
 
 
 @on_cluster(app)
-async def test_a_run_is_undone_if_its_child_has_undone_its_steps() -> None:
+async def test_a_parked_run_starts_a_child_over_that_has_undone_its_steps() -> None:
     bugs.add("label")
-    with pytest.raises(RemoteError):
-        await parent.run()
-    assert await counts() == {"label": 1}
+    run = await parent.start()
+    with pytest.raises(Parked):
+        await run.result()
+    assert await counts() == {"reserve": 1, "label": 1}
+    bugs.clear()
+    with pytest.raises(Conflict, match="a retry with restart starts that child over"):
+        await run.retry()  # The label has no undo.
+    await run.retry(restart=True)
+    await run.result()
+    assert await counts() == {"reserve": 1, "inner": 1, "label": 2}
 
 
 @on_cluster(app)
@@ -273,7 +280,7 @@ async def test_a_child_is_retried_only_with_its_parked_parent(cluster: Cluster) 
     runtime = cluster.nodes[0].runtime
     (path,) = [each.child for each in (await show_run(runtime, "publish/1")).steps if each.child]
     assert (await show_run(runtime, path)).choices == []
-    with pytest.raises(Conflict, match="belongs to the parked run publish/1"):
+    with pytest.raises(Conflict, match="is a step of publish/1"):
         await do_in_child.handle(path.partition("/")[2]).retry()
 
 

@@ -126,7 +126,7 @@ async def test_a_wait_that_loses_a_race_does_not_consume_its_signal() -> None:
     run = await decision.options(after_s=1).start()
     await run.signal(no, "never")
     await run.signal(yes, 1)
-    assert await run.result() == [[0, 1], [1, "never"], [2, None]]
+    assert await run.result() == [[1, "never"], [0, 1], [2, None]]
 
 
 @app.workflow

@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
+from itertools import chain, repeat
 from typing import Any
 
 import pytest
@@ -369,8 +370,8 @@ async def test_a_parked_run_resumes_at_the_step_where_it_stopped() -> None:
 
 
 @virtual
-async def test_a_body_that_calls_other_steps_when_it_runs_again_is_parked() -> None:
-    words = iter(("first", "second"))
+async def test_a_body_that_calls_other_steps_when_it_runs_again_cannot_be_retried() -> None:
+    words = chain(["first"], repeat("second"))
 
     async def body() -> None:
         await step(tell, next(words))
@@ -380,9 +381,8 @@ async def test_a_body_that_calls_other_steps_when_it_runs_again_is_parked() -> N
         run = await workflow.start()
         with pytest.raises(Parked, match="KeyError"):
             await run.result()
-        await run.retry()
-        with pytest.raises(Parked, match="step 1 is 'tell' now, but had other arguments"):
-            await run.result()
+        with pytest.raises(Conflict, match="step 1 is 'tell' now, but had other arguments"):
+            await run.retry()
 
 
 @virtual

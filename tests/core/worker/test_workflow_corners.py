@@ -112,14 +112,16 @@ async def forgetful() -> None:
         raise KeyError
 
 
-@pytest.mark.parametrize("action", ["retry", "cancel"])
 @on_cluster(app)
-async def test_a_run_does_not_end_while_its_body_skips_recorded_steps(action: str) -> None:
+async def test_a_run_does_not_end_while_its_body_skips_recorded_steps() -> None:
     run = await forgetful.start()
     with pytest.raises(Parked, match="KeyError"):
         await run.result()
-    await getattr(run, action)()
-    with pytest.raises(Parked, match=r"step 1, 'do', is recorded.*version 1.*version=2"):
+    reason = r"step 1, 'do', is recorded.*version 1.*version=2"
+    with pytest.raises(Conflict, match=reason):
+        await run.retry()
+    await run.cancel()
+    with pytest.raises(Parked, match=reason):
         await run.result()
 
 

@@ -1,4 +1,4 @@
-"""A retry of a child says what happens to its parent."""
+"""A retry by a filter passes over failed children."""
 
 import pytest
 
@@ -8,7 +8,7 @@ from coterie.errors import RemoteError
 from coterie.testing import Cluster
 
 
-async def test_the_parent_stays_failed_until_it_is_retried_as_the_note_advises() -> None:
+async def test_only_the_retry_of_its_parent_continues_a_child() -> None:
     app = App("family")
     attempts = []
 
@@ -29,8 +29,8 @@ async def test_the_parent_stays_failed_until_it_is_retried_as_the_note_advises()
         with pytest.raises(RemoteError):
             await run.result()
         outcome = await retry_runs(runtime, task="child")
-        assert "The parent parent/one stays failed. Retry it too" in str(outcome)
+        assert str(outcome).startswith("0 runs. Failed children were passed over")
         await cluster.run_until_idle()
-        assert str(await retry_runs(runtime, task="parent")) == "1 run"
+        assert (await retry_runs(runtime, all_=True)).changed == ["parent/one"]
         assert await run.result() == 7
         assert len(attempts) == 2

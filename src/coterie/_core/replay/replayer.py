@@ -9,7 +9,7 @@ from ..runs.causes import Cause
 from ..runs.exceptions import MustPark
 from ..runs.journal import CANCEL, UNDO, StepDetail, read_detail, step_numbers
 from ..runs.state import RunRecord
-from .body import Body
+from .body import BODY_RAISED, Body
 from .commands import Recorded, StepCall, UndoCall, WaitCall
 
 _UNFINISHED_STEP_ADVICE = (
@@ -156,7 +156,7 @@ class Replayer:
             if not detail.until:
                 self._answer(answer, record, detail)
             return
-        namesakes = [call for call in unrecorded if _may_be_the_same(call, record, detail)]
+        namesakes = [call for call in unrecorded if self._may_be_the_same(call, record, detail)]
         similar = next(iter(namesakes), None)
         if isinstance(similar, StepCall):
             if len(namesakes) == 1:
@@ -170,6 +170,12 @@ class Replayer:
             )
         else:
             self._record_difference(position, f", {record.name!r}, is recorded, but the body skips it now")
+
+    def _may_be_the_same(self, call: Recorded, record: StepRecord, detail: StepDetail) -> bool:
+        """Return whether a call may be the recorded one with other arguments. A bug's cleanup never is."""
+        is_cleanup = isinstance(call, StepCall) and call.is_cleanup
+        is_after_a_bug = self._run.outcome.error.startswith(BODY_RAISED)
+        return call.name == record.name and (not detail.is_cleanup or (is_cleanup and not is_after_a_bug))
 
     def _record_difference(self, position: str, difference: str) -> None:
         self.unmatched.add(position)
@@ -199,12 +205,6 @@ class Replayer:
 
 def _is_answer(call: Recorded, record: StepRecord) -> bool:
     return isinstance(call, StepCall) and call.is_answer and call.name == record.name
-
-
-def _may_be_the_same(call: Recorded, record: StepRecord, detail: StepDetail) -> bool:
-    """Return whether a call may be the recorded one with other arguments."""
-    is_cleanup = isinstance(call, StepCall) and call.is_cleanup
-    return call.name == record.name and (is_cleanup or not detail.is_cleanup)
 
 
 def _result(call: Recorded, record: StepRecord) -> object:

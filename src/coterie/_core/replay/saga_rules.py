@@ -279,16 +279,15 @@ def cleanup_steps(run: RunRecord, records: Records, replayer: Replayer, *, resta
     cleanup = [
         position for position in finished if position in replayer.unmatched and finished[position].arguments
     ]
-    if cleanup and not (restart and run.progress.pivot):
-        hint = f"if the code has changed by mistake, restore it. Otherwise, {fork_hint(run)}"
-        if run.progress.pivot:
-            hint = "check what that step has done. A retry with restart calls it again where the body does"
-        raise Conflict(
-            f"the run {run.path} has called {records[cleanup[0]].name!r} where the body does not call it now, "
-            "as in a `finally` block after a bug",
-            hint=hint,
-        )
-    return set(cleanup)
+    if not cleanup or (restart and replayer.is_past_pivot):
+        return set(cleanup)
+    why = f"does not match the code: {replayer.divergence}"
+    if finished[cleanup[0]].is_cleanup:
+        why = f"has called {records[cleanup[0]].name!r} because of its bug, which may have undone others"
+    hint = "restore the code, or terminate the run" if run.progress.pivot else fork_hint(run)
+    if replayer.is_past_pivot:
+        hint = "check what that step has done. A retry with restart calls it again where the body does"
+    raise Conflict(f"the run {run.path} {why}", hint=hint)
 
 
 def reopened(

@@ -1,0 +1,129 @@
+"""Random workflows as data: how they are drawn, shown and shrunk. `saga_shop.py` executes them."""
+
+import itertools
+from collections.abc import Iterator
+from dataclasses import dataclass, fields, replace
+from random import Random
+
+STEPS = ("function", "transaction", "task", "remote", "child")
+FAULTS = (
+    "outage",  # It fails without an effect, until the fix.
+    "lost",  # It acts, and then fails, until the fix.
+    "flaky",  # It acts, and then fails once.
+    "declined",  # It raises a declared error, until the fix.
+    "crash",  # Its node dies just after its effect.
+    "cancel",  # The run is cancelled just after its effect.
+)
+
+
+@dataclass(frozen=True)
+class Part:
+    """A step, or a way to combine `parts`. A child has its body as its only part."""
+
+    kind: str
+    name: str = ""
+    parts: tuple[Part, ...] = ()
+    undo: str = ""
+    """The kind of step that undoes it."""
+    fault: str = ""
+    ticks: int = 0
+    """How long it takes, or may take."""
+    pivot: bool = False
+    has_id: bool = False
+    parks: bool = False
+    """Whether the workflow has `failed="park"`."""
+
+    def walk(self, above: tuple[Part, ...] = ()) -> Iterator[tuple[Part, ...]]:
+        """Yield the path to each part."""
+        yield (*above, self)
+        for part in self.parts:
+            yield from part.walk((*above, self))
+
+    def __str__(self) -> str:
+        options = (each.name for each in fields(self) if each.name not in {"kind", "parts"})
+        head = " ".join(
+            [self.kind, *(f"{name}={value}" for name in options if (value := getattr(self, name)))]
+        )
+        return "\n    ".join([head, *(line for part in self.parts for line in str(part).splitlines())])
+
+
+class Dice(Random):
+    """Draws the parts of one workflow."""
+
+    def __init__(self, seed: int) -> None:
+        super().__init__(seed)
+        self.names = map(str, itertools.count(1))
+
+    def leaf(self, kind: str, *, is_plain: bool = False) -> Part:
+        fault = "" if is_plain or self.random() < 0.7 else self.choice(FAULTS)
+        undo = "" if is_plain else self.choice(("", "function", "function", "task", "remote"))
+        if kind == "transaction":
+            undo = undo and kind
+            fault = fault if fault in {"outage", "declined"} else ""
+        if kind == "remote" and fault == "crash":
+            fault = "lost"
+        has_id = kind == "task" and self.random() < 0.3
+        return Part(kind, next(self.names), (), undo, fault, self.choice((0, 0, 1, 3)), has_id=has_id)
+
+    def split(self, steps: int, *, has_bugs: bool) -> tuple[Part, ...]:
+        first = self.randint(1, steps - 1)
+        return self.tree(first, has_bugs=has_bugs), self.tree(steps - first, has_bugs=has_bugs)
+
+    def tree(self, steps: int, *, has_bugs: bool) -> Part:
+        """A bug is never caught, because its fix would change what the run has done long before."""
+        match self.choice(("child", "timeout", "except", "finally", "bug", "sleep", *[""] * 12)):
+            case "child":
+                body = self.tree(steps, has_bugs=True)
+                undo = self.choice(("", "function", "task"))
+                has_id, parks = self.random() < 0.3, self.random() < 0.2
+                return Part("child", next(self.names), (body,), undo, has_id=has_id, parks=parks)
+            case "timeout":
+                return Part("timeout", "", (self.tree(steps, has_bugs=has_bugs),), ticks=self.choice((2, 20)))
+            case "except":
+                return Part(
+                    "except",
+                    next(self.names),
+                    (self.tree(steps, has_bugs=False), self.leaf("function", is_plain=True)),
+                )
+            case "finally":
+                return Part(
+                    "finally", "", (self.tree(steps, has_bugs=has_bugs), self.leaf("function", is_plain=True))
+                )
+            case "bug" if has_bugs:
+                return Part(
+                    "sequence", "", (Part("bug", ticks=self.choice((0, 2))), self.tree(steps, has_bugs=True))
+                )
+            case "sleep":
+                return Part("sequence", "", (Part("sleep", ticks=1), self.tree(steps, has_bugs=has_bugs)))
+        if steps == 1:
+            return self.leaf(self.choice(STEPS[:-1]))
+        kind = self.choice(("sequence", "sequence", "gather", "first", "group"))
+        return Part(kind, "", self.split(steps, has_bugs=has_bugs))
+
+
+def draw(seed: int) -> Part:
+    """Return a workflow with two to seven steps."""
+    dice = Dice(seed)
+    parts: list[Part] = []
+    left = dice.randint(2, 7)
+    while left:
+        steps = dice.randint(1, left)
+        left -= steps
+        part = dice.tree(steps, has_bugs=True)
+        if part.kind in STEPS and dice.random() < 0.3 and not any(each.pivot for each in parts):
+            part = replace(part, pivot=True, undo="")
+        parts += [part, *[Part("signal")] * dice.choice((0, 0, 0, 0, 1, 2))]
+    return Part("sequence", "", tuple(parts), parks=dice.random() < 0.2)
+
+
+def simpler(part: Part) -> Iterator[Part]:
+    """Yield the variants of a workflow that lack one part or one option."""
+    for index, inner in enumerate(part.parts):
+        before, after = part.parts[:index], part.parts[index + 1 :]
+        if part.kind == "sequence" and len(part.parts) > 1:
+            yield replace(part, parts=(*before, *after))
+        for variant in (*inner.parts, *simpler(inner)):
+            yield replace(part, parts=(*before, variant, *after))
+    for option in ("undo", "fault", "ticks", "pivot", "has_id", "parks"):
+        if getattr(part, option):
+            yield replace(part, **{option: type(getattr(part, option))()})

@@ -1,0 +1,55 @@
+"""Random workflows keep the six rules of a saga.
+
+A new way to wait, fail or continue belongs in `saga_programs.py`.
+"""
+
+from collections import Counter
+
+import pytest
+import servers
+from saga_programs import Part, draw
+from saga_shop import bank, shop
+from saga_trials import Trial, failures, shrunk, simulated
+from seeds import SEED
+
+from coterie._core.worker.children import ChildStep
+from coterie.testing import Cluster
+
+FIRST = SEED * 1_000_000
+
+
+@pytest.mark.parametrize(
+    "seeds",
+    [
+        pytest.param(range(FIRST, FIRST + 400), marks=pytest.mark.ci),
+        pytest.param(range(FIRST + 400, FIRST + 5000), marks=[pytest.mark.nightly, pytest.mark.timeout(900)]),
+    ],
+    ids=len,
+)
+def test_random_workflows_keep_the_rules(seeds: range) -> None:
+    seen = Counter()
+    broken = next(failures(seeds, seen), "")
+    assert not broken, broken
+    assert seen.keys() >= {"done", "failed", "cancelled", "retry", "cancel"}
+
+
+@pytest.mark.servers("postgres")
+async def test_random_workflows_keep_the_rules_on_postgres() -> None:
+    programs = [draw(FIRST - 1 - number) for number in range(40)]
+    trial = Trial(Cluster(shop, bank, nodes=1, lease_s=30, engine=servers.postgres_url()), tick_s=0.05)
+    verdicts = await trial.run(programs)
+    assert [
+        f"{verdict}\n{program}" for program, verdict in zip(programs, verdicts, strict=True) if verdict
+    ] == []
+
+
+@pytest.mark.ci
+def test_a_broken_rule_is_found_and_shrunk(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def no_key(*_: object) -> str:
+        return ""
+
+    monkeypatch.setattr(ChildStep, "_key_of_task", no_key)
+    charge, cancel = Part("task", "1", undo="function"), Part("function", "3", fault="cancel")
+    program = Part("sequence", parts=(Part("gather", parts=(charge, Part("remote", "2"))), cancel))
+    assert simulated([program])[0].startswith("rule 1 or 2: the step 1 was not undone")
+    assert shrunk(program).parts == (charge, cancel)

@@ -1,0 +1,189 @@
+"""What the operator of a saga sees and can do, in the cases that random workflows do not reach."""
+
+import asyncio
+from contextlib import suppress
+
+import pytest
+from virtual import until, virtual
+
+from coterie import App, CoterieError, Retry, step, step_key
+from coterie._ops.admin.run_details import run_values, show_run
+from coterie.access import Role, grant
+from coterie.errors import Conflict, Parked
+from coterie.services import export_workflow, remote_workflow
+from coterie.testing import Cluster
+from coterie.testing.replays import record_run, replay_run
+
+shop = App("shop")
+depot = App("depot")
+PARTNER = grant(depot, Role("partner"), to=["app:shop"])
+ONCE = Retry(attempts=1)
+bugs: set[str] = set()
+done: list[str] = []
+
+
+@pytest.fixture(autouse=True)
+def _forget() -> None:
+    bugs.clear()
+    done.clear()
+
+
+async def do(what: str) -> str:
+    if what in bugs:
+        raise KeyError(what)
+    done.append(what)
+    return step_key()
+
+
+async def undo(what: str) -> None:
+    await do(f"undo {what}")
+
+
+async def deliver(leaves_effects: bool) -> None:
+    if leaves_effects:
+        await step(do, "mail")
+    await step(do, "pack", undo=undo)
+    await step(do, "send", undo=undo, retry=ONCE)
+
+
+async def void(what: str) -> None:
+    await undo(what)
+
+
+provided = export_workflow(depot, allow=PARTNER)(depot.workflow(deliver))
+export_workflow(depot, allow=PARTNER)(depot.task(retry=ONCE)(void))
+DELIVER = {"here": shop.workflow(deliver), "remote": remote_workflow(shop, app="depot")(deliver)}
+VOID = {
+    "here": shop.task(name="void_here", retry=ONCE)(void),
+    "remote": remote_workflow(shop, app="depot")(void),
+}
+
+
+async def stopped(run) -> str:
+    with suppress(CoterieError):
+        await run.result()
+    return (await run.status()).status
+
+
+async def page_of(cluster: Cluster, path: str):
+    return await show_run(cluster.nodes[0].runtime, path)
+
+
+@shop.workflow
+async def paid(where: str, leaves_effects: bool) -> None:
+    await step(do, "pay", pivot=True)
+    await step(DELIVER[where], leaves_effects)
+
+
+@pytest.mark.parametrize("where", ["here", "remote"])
+@pytest.mark.parametrize("leaves_effects", [False, True])
+@virtual
+async def test_a_child_starts_over_and_repeats_effects_only_with_restart(
+    where: str, leaves_effects: bool
+) -> None:
+    bugs.add("send")
+    async with Cluster(shop, depot, nodes=1) as cluster:
+        run = await paid.start(where, leaves_effects)
+        assert await stopped(run) == "parked"
+        bugs.clear()
+        done.clear()
+        advice = (await page_of(cluster, run.path)).choices[0]
+        assert (advice.action, advice.option) == ("retry", "restart" * leaves_effects)
+        if leaves_effects:
+            with pytest.raises(Conflict, match="a retry with restart starts that child over"):
+                await run.retry()
+        await run.retry(restart=leaves_effects)
+        await run.result()
+    assert done == ["mail"] * leaves_effects + ["pack", "send"]
+
+
+@virtual
+async def test_the_team_of_another_app_cannot_retry_a_child_alone() -> None:
+    bugs.add("pack")
+    async with Cluster(shop, depot, nodes=1) as cluster:
+        assert await stopped(await paid.start("remote", False)) == "parked"
+        with cluster.on(depot):
+            [child] = await provided.find()
+            with pytest.raises(Conflict, match="is a step of a run of another app"):
+                await provided.handle(child.id).retry()
+
+
+@shop.workflow
+async def refunded(where: str) -> None:
+    await step(do, "charge", undo=VOID[where])
+    await step(do, "ship", retry=ONCE)
+
+
+@pytest.mark.parametrize("where", ["here", "remote"])
+@virtual
+async def test_a_retry_continues_an_undo_that_is_a_task(where: str) -> None:
+    bugs.update(["ship", "undo charge"])
+    async with Cluster(shop, depot, nodes=1):
+        run = await refunded.start(where)
+        assert await stopped(run) == "parked"
+        bugs.clear()
+        await run.retry()
+        assert await stopped(run) == "failed"
+    assert done == ["charge", "undo charge"]
+
+
+async def buggy() -> None:
+    await asyncio.sleep(1)
+    if "body" in bugs:
+        raise KeyError
+
+
+child = shop.workflow(buggy)
+
+
+@shop.workflow
+async def parent() -> None:
+    await step(child.options(id="1"))
+
+
+@virtual
+async def test_the_page_of_a_parent_says_what_to_do_once_its_child_is_repaired() -> None:
+    bugs.add("body")
+    async with Cluster(shop, nodes=1) as cluster:
+        run = await parent.start()
+        assert await stopped(run) == "parked"
+        bugs.clear()
+        await child.handle("1").retry()
+        await child.handle("1").result()
+        advice = (await page_of(cluster, run.path)).choices[0]
+        assert advice.effect == "its child buggy/1 is no longer parked, so let it continue too"
+        await run.retry()
+        await run.result()
+
+
+async def book(what: str) -> str:
+    await asyncio.sleep(2)
+    return await do(what)
+
+
+@shop.workflow
+async def trip() -> str:
+    async with asyncio.TaskGroup() as group:
+        hotel = group.create_task(step(book, "hotel", undo=undo))
+        group.create_task(buggy())
+    await step(do, "confirm")
+    return hotel.result()
+
+
+@virtual
+async def test_a_step_that_a_retry_has_skipped_is_shown_replayed_and_forked() -> None:
+    bugs.add("body")
+    async with Cluster(shop, nodes=1) as cluster:
+        runtime = cluster.nodes[0].runtime
+        run = await trip.start()
+        with pytest.raises(Parked):
+            await run.result()
+        bugs.clear()
+        await run.retry()
+        key = await run.result()
+        steps = [(each.step, each.state) for each in (await page_of(cluster, run.path)).steps]
+        assert steps == [("sleep", "waited"), ("book", "skipped"), ("book", "done"), ("do", "done")]
+        assert (await run_values(runtime, run.path)).result == f'"{key}"'
+        assert await replay_run(shop, await record_run(trip._definition.runs(), run.path)) == ""
+        assert await (await run.fork("do")).result() == key
+        await until(lambda: done == ["hotel", "undo hotel", "hotel", "confirm", "confirm"])
