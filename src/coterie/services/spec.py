@@ -487,7 +487,7 @@ def _hints(where: str, function: Callable[..., object], typevars: dict[Any, Any]
     except NameError as error:
         raise InvalidConfiguration(
             f"an annotation of {where} cannot be resolved: {error}",
-            hint="types of services must be defined at module level",
+            hint="define it above the class, at module level, and not under `if TYPE_CHECKING`",
         ) from error
 
 

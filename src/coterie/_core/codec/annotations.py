@@ -2,7 +2,8 @@
 
 import inspect
 from annotationlib import Format, get_annotations
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Generator, Mapping
+from contextlib import contextmanager
 from functools import partial
 from types import SimpleNamespace
 from typing import Any, TypeAliasType, TypeVar, get_args, get_origin, get_type_hints
@@ -50,9 +51,19 @@ def type_of(function: Callable[..., object], name: str) -> Any:
     except NameError as error:
         raise InvalidConfiguration(
             f"a type in the signature of {function.__qualname__} cannot be found: {error}",
-            hint="define or import it at the top of the module, and not under `if TYPE_CHECKING`",
-        ) from None
+            hint="define or import it above the function, and not under `if TYPE_CHECKING`",
+        ) from error
     return None if found is type(None) else found
+
+
+@contextmanager
+def suppress_undefined() -> Generator[None]:
+    """Suppress an `InvalidConfiguration` whose cause is a name that is not defined, or not yet."""
+    try:
+        yield
+    except InvalidConfiguration as error:
+        if not isinstance(error.__cause__, NameError):
+            raise
 
 
 def unaliased(tp: Any) -> Any:

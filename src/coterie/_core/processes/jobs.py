@@ -25,12 +25,16 @@ SLICE_S = 1.0
 
 class _Declared(Protocol):
     name: str
-    arguments: Codec[Any]
-    result: Codec[Any]
     errors: ErrorRegistry
     presence: Presence
     repeatable: bool
     timeout_s: float | None
+
+    @property
+    def arguments(self) -> Codec[Any]: ...
+
+    @property
+    def result(self) -> Codec[Any]: ...
 
     @property
     def inputs(self) -> Codec[list[Any]]: ...

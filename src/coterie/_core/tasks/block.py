@@ -62,6 +62,8 @@ class WorkflowBlock(Block):
     async def open(self) -> None:
         runtime = self.runtime
         definitions = definitions_of(runtime.app)
+        for definition in definitions.values():
+            definition.check_types()
         runtime.bindings[Definitions] = Definitions(definitions)
         runtime.bindings[Runs] = Runs(runtime)
         jobs = [

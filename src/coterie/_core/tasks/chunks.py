@@ -52,7 +52,9 @@ class _Task(Protocol):
     retry: Retry | None
     timeout_s: float | None
     errors: ErrorRegistry
-    result: Codec[Any]
+
+    @property
+    def result(self) -> Codec[Any]: ...
 
     @property
     def inputs(self) -> Codec[list[Any]]: ...

@@ -74,6 +74,47 @@ async def ship(order: Order) -> Line:
     return await step(Packer(), order, 1, key="packer")
 
 
+@app.task
+def pack(parcel: Parcel, spare: list[Label] | None = None) -> Label:
+    return parcel.label
+
+
+@app.task
+@app.transactional
+async def stamp(txn: Transaction, label: Label) -> Label:
+    return label
+
+
+@dataclass(frozen=True)
+class Parcel:
+    label: Label
+
+
+@app.workflow
+async def send(parcel: Parcel) -> Label:
+    return await step(stamp, await step(pack, parcel))
+
+
+@app.every(3600)
+@app.task
+async def print_label() -> Label:
+    return Label("spare")
+
+
+@app.every(3600)
+async def count_labels() -> Label:
+    return Label("none")
+
+
+@placed.subscribe(group="labels")
+async def label_order(order: Order | Label) -> None: ...
+
+
+@dataclass(frozen=True)
+class Label:
+    text: str
+
+
 @simulation.always
 def is_open() -> Integral:
     return True
@@ -87,6 +128,8 @@ async def user(number: Integral) -> None:
     await placed.publish(order)
     assert await client(app, Clerk).for_key("a").read(order=order) == order.line
     assert await ship.run(order) == order.line
+    label = Label("fragile")
+    assert await send.run(Parcel(label)) == label
 
 
 async def main() -> None:
