@@ -93,7 +93,9 @@ def test_the_sample_of_0_2_is_refused_with_the_command_that_converts_it(
 ) -> None:
     restore("0.2", engine_url)
     refused = run(engine_url, command)
-    assert "install Coterie 0.3, and run `coterie migrate" in " ".join(refused.stderr.split())
+    assert "install Coterie 0.3 (commit 9b3267f2), and run `coterie migrate" in " ".join(
+        refused.stderr.split()
+    )
 
 
 @pytest.mark.nightly
@@ -211,8 +213,8 @@ def store(url: str, entries: dict[str, bytes]) -> None:
 @pytest.mark.parametrize(
     ("entries", "way_forward"),
     [
-        ({"format/4": b""}, "install Coterie 0.3"),
-        ({"map/totals/a": b""}, "Older data needs an empty engine"),
+        ({"format/4": b""}, "Coterie 0.2, stop the app, install Coterie 0.3"),
+        ({"map/totals/a": b""}, "Coterie 0.1 has no migration. Use an empty engine"),
         ({"format/6": b""}, "a newer version"),
         (
             {"format/5": b"", "format/release/0.6": b"0.5", "format/release/0.10": b"0.9"},
@@ -349,6 +351,7 @@ def test_two_migrations_take_turns(old: str) -> None:
         ("migrate", "UPDATE meta SET format = 99", "a newer version"),
         ("runs", "UPDATE meta SET format = 6", "install Coterie 0.3"),
         ("migrate", "UPDATE meta SET format = 6", "install Coterie 0.3"),
+        ("migrate", "UPDATE meta SET format = 5", "Coterie 0.1"),
         ("runs", "UPDATE meta SET routines = 3", "coterie migrate"),
         ("migrate", "INSERT INTO kv VALUES ('bookshop/format/release/0.9', '0.8', 1, 0)", "too new"),
         ("runs", "ALTER SEQUENCE version RESTART", "behind their tables"),

@@ -200,15 +200,17 @@ class SchemaMigrations(Protocol):
 
 
 UPGRADE_THROUGH_0_3 = (
-    "for data of Coterie 0.2, stop the app, install Coterie 0.3, and run `coterie migrate TARGET` and your "
-    "project's own migrations. Then install this release, and do the same. Older data needs an empty engine"
+    "for data of Coterie 0.2, stop the app, install Coterie 0.3 (commit 9b3267f2), and run "
+    "`coterie migrate TARGET` and your project's own migrations. Then install this release, and do the same"
 )
 
 
-def format_hint(found: int, *, current: int) -> str:
-    """Say what to do with data in the format `found`."""
+def format_hint(found: int, *, current: int, of_0_2: int) -> str:
+    """Say what to do with data in the format `found`. Coterie 0.2 wrote the format `of_0_2`."""
     if found > current:
         return "a newer version has migrated it. Install that version, or restore a backup"
+    if found < of_0_2:
+        return "data of Coterie 0.1 has no migration. Use an empty engine"
     return UPGRADE_THROUGH_0_3
 
 

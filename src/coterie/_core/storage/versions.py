@@ -85,7 +85,7 @@ def _wrong_format(app: str, found: int) -> CorruptData:
     return CorruptData(
         f"the data of the app {app!r} has format {found}, but this version of Coterie reads only format "
         f"{FORMAT}. Nothing was changed",
-        hint=format_hint(found, current=FORMAT),
+        hint=format_hint(found, current=FORMAT, of_0_2=4),
     )
 
 

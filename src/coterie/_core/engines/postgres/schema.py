@@ -110,7 +110,7 @@ def check_format(config: PostgresConfig, meta: Mapping[str, int]) -> None:
         raise CorruptData(
             f"{schema} was written by another version of Coterie (format {meta['format']}, "
             f"this version reads format {FORMAT}). Nothing was changed",
-            hint=format_hint(meta["format"], current=FORMAT),
+            hint=format_hint(meta["format"], current=FORMAT, of_0_2=6),
         )
 
 
