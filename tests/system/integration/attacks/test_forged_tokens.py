@@ -166,6 +166,7 @@ async def test_api_keys_and_the_default_for_strangers() -> None:
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
+@pytest.mark.usefixtures("settable_limits")
 def test_https_and_client_certificates_work(
     run: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
