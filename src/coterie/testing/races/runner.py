@@ -39,6 +39,9 @@ class RaceRunner(_ProjectRunner):
     def __init__(self, *args: Any, races_kill: bool = False, **options: Any) -> None:
         super().__init__(*args, **options)
         self._kills = races_kill
+        # The workers must inherit the session. Python's default on Linux would start them without it.
+        if self.parallel > 1 and multiprocessing.get_start_method() == "forkserver":
+            multiprocessing.set_start_method("fork", force=True)
         if self.parallel > 1 and multiprocessing.get_start_method() != "fork":
             raise CommandError("RaceRunner cannot search in spawned processes. Leave out --parallel.")
 
