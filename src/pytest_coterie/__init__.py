@@ -10,8 +10,6 @@ from functools import partial
 
 import pytest
 
-lazy from coterie.testing.races.plugin import RacesPlugin
-
 __all__ = ["pytest_addoption", "pytest_collection_finish", "pytest_sessionstart"]
 
 
@@ -51,6 +49,9 @@ def pytest_sessionstart(session: pytest.Session) -> None:
     config = session.config
     if not config.getoption("races") and not config.getoption("races_kill"):
         return
+
+    # Not a lazy import: pytest reads every attribute of a plugin, which would resolve it.
+    from coterie.testing.races.plugin import RacesPlugin
 
     config.pluginmanager.register(RacesPlugin(config))
 
