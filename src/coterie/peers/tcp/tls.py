@@ -25,6 +25,8 @@ _REASONS = {
     "WRONG_VERSION_NUMBER": "the peer responded without TLS: it is overloaded, or has no key or certificate",
     "PEER_DID_NOT_RETURN_A_CERTIFICATE": "the peer has no certificate",
     "DECRYPTION_FAILED_OR_BAD_RECORD_MAC": "data was changed, injected or replayed on the way",
+    # Newer versions of OpenSSL report this in place of the reason above.
+    "RECORD_LAYER_FAILURE": "an invalid record arrived: data may have been changed, injected or replayed",
     "TLSV1_ALERT_UNKNOWN_CA": f"the peer reports that our certificate {_UNTRUSTED}",
     "SSLV3_ALERT_CERTIFICATE_EXPIRED": (
         "the peer reports that our certificate has expired; compare the clocks"
