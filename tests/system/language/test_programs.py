@@ -106,3 +106,11 @@ def test_a_node_runs_the_tasks_of_a_lazily_imported_module(folder: str, tmp_path
             cluster.run_until_idle()
     """
     assert python(tmp_path, "-c", dedent(node)) == "sent\n"
+
+
+def test_the_review_reports_a_type_that_is_never_defined(tmp_path: Path) -> None:
+    write(tmp_path, shop="import coterie\napp = coterie.App('shop')\n@app.task\ndef pack(order: Ordr): ...")
+    command = [sys.executable, "-m", "coterie", "check", "shop.py"]
+    ran = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert ran.returncode != 0
+    assert "'Ordr'" in ran.stderr

@@ -16,6 +16,7 @@ import msgspec
 from coterie._core.concurrency.loops import run_async
 from coterie._core.node import App
 from coterie._core.system.imports import is_installed
+from coterie._core.tasks.workflow import declared_workflows
 from coterie._ops.cli import generator
 from coterie._ops.cli.generator import Terminal
 from coterie._ops.cli.options import as_json, engine_options, load
@@ -63,9 +64,16 @@ def command(terminal: Terminal, target: str, *, against: str | None = None, **se
     if against is not None:
         _compare(terminal, target, against)
     app, config, _ = load(target, settings)
+    _check_types(app)
     found = run_async(review(app, config))
     print_review(found, as_json=terminal.json)
     sys.exit(1 if found.findings else 0)
+
+
+def _check_types(app: App) -> None:
+    """Report the undefined types that would keep a node from starting."""
+    for definition in declared_workflows(app).values():
+        definition.check_types()
 
 
 def _compare(terminal: Terminal, target: str, against: str) -> NoReturn:
@@ -76,6 +84,7 @@ def _compare(terminal: Terminal, target: str, against: str) -> NoReturn:
         with _old_version(target, against) as old:
             before = _load_isolated(old)
         after, _, _ = load(target, {})
+    _check_types(after)
     changes = compare(before, after)
     if terminal.json:
         print_json(
