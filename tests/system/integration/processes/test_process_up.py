@@ -8,6 +8,7 @@ import select
 import signal
 import socket
 import subprocess
+import warnings
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -190,7 +191,9 @@ class Terminal:
 
     def __init__(self, folder: Path, *words: str, shell: tuple[str, ...] = ()) -> None:
         self.shown = ""
-        self._pid, self._fd = pty.fork()
+        # Python warns of a fork beside pytest's threads, but the child only prepares for `execve`.
+        with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
+            self._pid, self._fd = pty.fork()
         if self._pid == 0:
             os.chdir(folder)
             environment = clean_environment(folder, {"TERM": "xterm-256color", "COLUMNS": "120"})
