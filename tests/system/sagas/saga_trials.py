@@ -182,7 +182,8 @@ def failures(seeds: range, seen: Counter[str]) -> Iterator[str]:
         for seed, verdict in zip(batch, simulated([*map(draw, batch)], seen), strict=True):
             if verdict:
                 small = shrunk(draw(seed))
-                yield f"seed {seed}, in the batch from {batch[0]}: {simulated([small])[0] or verdict}\n{small}"
+                [alone] = simulated([small])
+                yield f"seed {seed}, in the batch from {batch[0]}: {alone or verdict}\n{small}"
 
 
 if __name__ == "__main__":

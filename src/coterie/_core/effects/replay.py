@@ -55,9 +55,8 @@ _ERROR_PATIENCE_S = 1.0
 An error in the record's branch may still be propagating, and be about to end the attempt.
 """
 _STALL_REMEDY = (
-    "Concurrent items that write belong in a workflow or a batch. Make the work on one item a task, and call "
-    "`await task.map(items)`, or `await gather(step(task, item) for item in items)` in a workflow. The "
-    "task's queue then replaces the semaphore"
+    "Concurrent items that write belong in a workflow or a batch. Make each a task, whose queue limits them: "
+    "`gather(step(task, item) for item in items)` in a workflow, or `task.map(items)`"
 )
 _TURNS = 4
 """How many event loop iterations the code gets to start or join tasks before the next record is delivered."""
