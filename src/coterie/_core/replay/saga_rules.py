@@ -39,7 +39,7 @@ type Records = Mapping[str, StepRecord]
 
 def undos_since(records: Records, failed: Collection[str]) -> list[StepRecord]:
     """Return the undos since the first failed call. An earlier one, as for a loser of `first`, is history."""
-    failed_at = first_number(records, failed)
+    failed_at = _first_number(records, failed)
     undos = (record for position, record in records.items() if position.endswith(UNDO))
     return [record for record in undos if read_detail(record.detail).number >= failed_at]
 
@@ -228,101 +228,95 @@ def _cleanup_risk(body: Body) -> str:
     return ""
 
 
-class Reactions(NamedTuple):
-    """What a body has done because of a bug that is now fixed, as when a `TaskGroup` cancels its tasks."""
-
-    since: float
-    """The sequence number of the first record that a retry takes back."""
-    interrupted: set[str]
-    """The steps that a retry executes again, with their keys."""
-    undone: set[str]
-    """The steps that count as never called. The same calls get new keys."""
-
-
-def find_reactions(run: RunRecord, records: Records, replayer: Replayer) -> Reactions | None:
-    """Return the reactions in the journal of a parked run, which `replayer` has just replayed."""
-    finished = _finished(records)
-    stray = replayer.unmatched | {position + UNDO for position in replayer.undone}
-    first = next((position for position in finished if position in stray), None)
-    if first is None or run.is_being_undone:
-        return None
-    is_reaction = first.endswith(UNDO) or finished[first].interrupted or finished[first].is_cleanup
-    if not is_reaction and not run.outcome.error.startswith(BODY_RAISED):
-        return None  # The code has changed, and restoring it is the way out.
-    since = finished[first].number
-    for position in reversed(finished):
-        if position.endswith(UNDO) and finished[position].number >= since:
-            since = min(since, finished[position.removesuffix(UNDO)].number)
-    later = {position for position, detail in finished.items() if detail.number >= since}
-    undone = {position for position in later if position + UNDO in finished}
-    return Reactions(
-        since, {position for position in later - undone if finished[position].interrupted}, undone
-    )
-
-
-def without_reactions(records: Records, reactions: Reactions) -> dict[str, StepRecord]:
-    """Return a journal without the steps in `reactions`. A step that then matches no call was a cleanup."""
-    left_out = reactions.interrupted | reactions.undone
-    return {
-        position: record
-        for position, record in records.items()
-        if position.removesuffix(START_SUFFIX).removesuffix(UNDO) not in left_out
-    }
-
-
-def cleanup_steps(run: RunRecord, records: Records, replayer: Replayer, *, restart: bool) -> set[str]:
-    """Return the steps that a replay `without_reactions` does not call, if a retry may skip them.
-
-    They may have undone other work, so the run must be cancelled. After a pivot, `restart` repeats them.
-    """
-    finished = _finished(records)
-    cleanup = [
-        position for position in finished if position in replayer.unmatched and finished[position].arguments
-    ]
-    if not cleanup or (restart and replayer.is_past_pivot):
-        return set(cleanup)
-    why = f"does not match the code: {replayer.divergence}"
-    if finished[cleanup[0]].is_cleanup:
-        why = f"has called {records[cleanup[0]].name!r} because of its bug, which may have undone others"
-    hint = "restore the code, or terminate the run" if run.progress.pivot else fork_hint(run)
-    if replayer.is_past_pivot:
-        hint = "check what that step has done. A retry with restart calls it again where the body does"
-    raise Conflict(f"the run {run.path} {why}", hint=hint)
-
-
-def reopened(
-    records: Records, since: float, *, dropped: Collection[str] = (), skipped: Collection[str] = ()
-) -> dict[str, StepRecord]:
-    """Return the journal with which a run continues from the sequence number `since`.
-
-    Later calls are executed again if they are marked so, and otherwise keep their outcomes but lose their
-    place in the order. Timers that had not fired by then begin again.
-    """
+def reopened(records: Records, failed: Collection[str], dropped: Collection[str]) -> dict[str, StepRecord]:
+    """Return the journal with which a failed run continues. Timers that were still running begin again."""
+    failed_at = _first_number(records, failed)
     journal = {}
     for position, record in ordered_records(records).items():
         detail = read_detail(record.detail)
         if detail.until:
-            if detail.is_start or detail.on_retry is not None:
+            if detail.on_retry is not None or detail.is_skipped:  # It is from an earlier retry.
                 journal[position + START_SUFFIX] = record
-        elif position in skipped:
-            journal[position + START_SUFFIX] = _skipped(record, detail)
-        elif detail.number < since:
+        elif detail.number < failed_at:
             journal[position] = record
-        elif not (
-            position in dropped or position == CANCEL or position.startswith(TIMER) or position.endswith(UNDO)
-        ):
-            if detail.on_retry is OnRetry.EXECUTE:
-                detail = replace(detail, cause=None, interrupted=False, copied=False)
-            else:
-                detail = replace(detail, on_retry=OnRetry.REUSE)
-            detail = replace(detail, number=0, until=LATEST)
-            journal[position + START_SUFFIX] = StepRecord(record.name, record.result, encode(detail))
+        elif position not in dropped and position != CANCEL and not position.startswith(TIMER):
+            journal[position + START_SUFFIX] = _open_again(record, detail.on_retry or OnRetry.REUSE)
     return journal
 
 
-def _skipped(record: StepRecord, old: StepDetail) -> StepRecord:
-    detail = StepDetail(old.at, old.arguments, took_s=old.took_s, until=LATEST, is_skipped=True)
-    return StepRecord(record.name, b"", encode(detail))
+def has_reacted_to_a_bug(run: RunRecord, records: Records, replayer: Replayer) -> bool:
+    """Return whether a parked run has made calls because of a bug that `replayer` no longer meets.
+
+    A `TaskGroup` may have interrupted or undone other steps, and a `finally` block may have called more. Any
+    other difference means that the code has changed, and restoring it is the way out.
+    """
+    stray = replayer.unmatched | {position + UNDO for position in replayer.undone}
+    if not stray or run.is_being_undone:
+        return False
+    if run.outcome.error.startswith(BODY_RAISED):
+        return True
+    for position, detail in _finished(records).items():
+        if position in stray:
+            return position.endswith(UNDO) or detail.interrupted or detail.is_cleanup
+    return False
+
+
+def without_calls(records: Records, positions: Collection[str]) -> dict[str, StepRecord]:
+    """Return a journal without these calls and their undos, and without the timers that were set later."""
+    finished = [*_finished(records)]
+    turn = next((turn for turn, position in enumerate(finished) if position in positions), len(finished))
+    return {
+        position: record
+        for position, record in records.items()
+        if position.removesuffix(START_SUFFIX).removesuffix(UNDO) not in positions
+        and not (position.startswith(TIMER) and int(position.split(".")[1]) > turn)
+    }
+
+
+def with_reactions_taken_back(
+    run: RunRecord, records: Records, reactions: Collection[str], replayer: Replayer, *, restart: bool
+) -> dict[str, StepRecord]:
+    """Return the journal with which a run continues after a bug. `replayer` has replayed the whole journal.
+
+    An interrupted step is executed again, and an undone one is skipped, so that its call gets a new key. Any
+    other step may have undone work, so the run must be cancelled. After a pivot, `restart` skips it too.
+    """
+    journal = without_calls(records, reactions)
+    for position, record in ordered_records(records).items():
+        detail = read_detail(record.detail)
+        is_undone = position + UNDO in records
+        if position not in reactions or not (detail.arguments or record.result):  # Timeouts begin again.
+            continue
+        if not detail.arguments:  # A signal cannot be received again.
+            journal[position + START_SUFFIX] = _open_again(record, OnRetry.REUSE)
+        elif detail.interrupted and not is_undone:
+            journal[position + START_SUFFIX] = _open_again(record, OnRetry.EXECUTE)
+        elif is_undone or (restart and replayer.is_past_pivot):
+            skipped = StepDetail(
+                detail.at, detail.arguments, took_s=detail.took_s, until=LATEST, is_skipped=True
+            )
+            journal[position + START_SUFFIX] = StepRecord(record.name, b"", encode(skipped))
+        else:
+            raise _refusal_after_cleanup(run, record, replayer)
+    return journal
+
+
+def _refusal_after_cleanup(run: RunRecord, step: StepRecord, replayer: Replayer) -> Conflict:
+    why = f"does not match the code: {replayer.divergence}"
+    if read_detail(step.detail).is_cleanup:
+        why = f"has called {step.name!r} because of its bug, which may have undone other steps"
+    hint = "restore the code, or terminate the run" if run.progress.pivot else fork_hint(run)
+    if replayer.is_past_pivot:
+        hint = f"check what {step.name!r} has done. A retry with restart calls it again where the body does"
+    return Conflict(f"the run {run.path} {why}", hint=hint)
+
+
+def _open_again(record: StepRecord, on_retry: OnRetry) -> StepRecord:
+    """Turn the record of a call into a start record, which says what a retry does with the call."""
+    detail = replace(read_detail(record.detail), on_retry=on_retry, number=0, until=LATEST)
+    if on_retry is OnRetry.EXECUTE:
+        detail = replace(detail, cause=None, interrupted=False, copied=False)
+    return StepRecord(record.name, record.result, encode(detail))
 
 
 def fork_hint(run: RunRecord) -> str:
@@ -335,8 +329,7 @@ def fork_hint(run: RunRecord) -> str:
     )
 
 
-def first_number(records: Records, positions: Collection[str]) -> float:
-    """Return the lowest sequence number among these records, or infinity."""
+def _first_number(records: Records, positions: Collection[str]) -> float:
     return min((read_detail(records[position].detail).number for position in positions), default=math.inf)
 
 

@@ -16,7 +16,7 @@ from ..runs.history import load_journal, read_history
 from ..runs.journal import CHILD, StepDetail, ordered_records, read_detail
 from ..runs.keys import RunKeys
 from ..runs.starting import Start
-from ..runs.state import RunRecord, path_of
+from ..runs.state import Parent, RunRecord, path_of
 from ..storage.reading import pages
 from .running_step import salted
 
@@ -55,6 +55,39 @@ async def read_children(runs: Runs, run: RunRecord) -> list[str]:
     async for entries in pages(runs.store, runs.keys.journal(run.path, run.progress.generation)):
         paths += [read_record(entry.value).name for entry in entries if entry.key.endswith(CHILD)]
     return [path for path in dict.fromkeys(paths) if path]
+
+
+async def stale_link_of(runs: Runs, path: str) -> Parent | None:
+    """Return a run's link to its parent, if a retry has taken back its step or that of an ancestor.
+
+    The call that replaces that step may then have the run's id.
+    """
+    stored = await runs.get(path)
+    if stored is None or not stored.run.has_ended:
+        return None
+    child = stored.run
+    while (link := child.request.parent) and (above := await runs.get(link.path)):
+        parent = above.run
+        if not await _is_step_of(runs, parent, link, child.path):
+            has_replaced_a_run = parent.is_child and parent.request.created > child.request.created
+            return stored.run.request.parent if parent.progress.retries or has_replaced_a_run else None
+        child = parent
+    return None
+
+
+async def _is_step_of(runs: Runs, parent: RunRecord, link: Parent, path: str) -> bool:
+    """Return whether the run at `path` is still the step of `parent` to which its `link` refers."""
+    prefix = runs.keys.journal(parent.path, parent.progress.generation)
+    if not link.key.startswith(prefix):  # No retry reaches an earlier generation.
+        return True
+    position = link.key.removeprefix(prefix).removesuffix(CHILD)
+    record = ordered_records((await load_journal(runs, parent)).records).get(position)
+    if record is not None and read_detail(record.detail).is_skipped:
+        return False
+    if record is not None and linked_child(runs.keys, parent, position, record) == path:
+        return True
+    entry = await runs.store.get(link.key)
+    return entry is not None and read_record(entry.value).name == path
 
 
 async def with_key_of_step(runs: Runs, start: Start, step_key: str) -> Start:

@@ -22,13 +22,20 @@ from ..runs.control import cancel
 from ..runs.encoding import decode_run
 from ..runs.exceptions import MustPark
 from ..runs.history import with_result_loaded
-from ..runs.journal import CHILD, START_SUFFIX, UNDO, read_detail
+from ..runs.journal import CHILD, UNDO
 from ..runs.payloads import blob_prefix
 from ..runs.starting import Start, start_run
 from ..runs.state import Parent, RunRecord, Status
 from ..runs.watching import wait_until_settled
 from ..runs.writer import RunWriter
-from ..tasks.child_links import link_to_child, linked_child, may_have_acted, was_undone, with_key_of_step
+from ..tasks.child_links import (
+    link_to_child,
+    linked_child,
+    may_have_acted,
+    stale_link_of,
+    was_undone,
+    with_key_of_step,
+)
 from ..tasks.handle import read_result
 from ..tasks.hooks import with_inherited_context
 from ..tasks.running_step import RunningStep, StepKind, key_of_task, mark_without_effect
@@ -54,8 +61,9 @@ class ChildStep(StepKind):
         template = replace(self._template, options=options)
         start = template.to_start(given.positional, given.keywords, awaited=True)
         start = replace(start, is_unique=not chosen.id, parent=Parent(parent.path, step.key + CHILD))
-        if chosen.id and parent.run.progress.retries:
-            start = replace(start, supersedes=await _stale_link(step, start.path))
+        if chosen.id and (parent.run.progress.retries or parent.run.is_child):
+            stale = await parent.retry_outages(partial(stale_link_of, parent.runs, start.path))
+            start = replace(start, supersedes=stale)
         if step.key.endswith(UNDO):
             start = await parent.retry_outages(partial(with_key_of_step, parent.runs, start, step.step_key))
         start = with_inherited_context(workflow.presence, start)
@@ -109,19 +117,6 @@ class ChildStep(StepKind):
         path = record and linked_child(parent.runs.keys, parent.run, step.position, record)
         child = await parent.runs.get(path) if path else None
         return "" if child is None else key_of_task(parent.runs.keys, child.run)
-
-
-async def _stale_link(step: RunningStep, path: str) -> Parent | None:
-    """Return the parent of the run at `path`, if that is a step of this run which a retry has taken back."""
-    parent = step.run.writer
-    existing = await parent.retry_outages(partial(parent.runs.get, path))
-    link = existing and existing.run.request.parent
-    if link is None or not link.key.startswith(parent.journal.prefix):
-        return None
-    position = link.key.removeprefix(parent.journal.prefix).removesuffix(CHILD)
-    record = parent.records.get(position) or parent.records.get(position + START_SUFFIX)
-    is_stale = position == step.position or record is None or read_detail(record.detail).is_skipped
-    return link if is_stale else None
 
 
 async def _read_entry(parent: RunWriter, key: str) -> StepRecord | None:
