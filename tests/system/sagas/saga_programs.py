@@ -71,7 +71,7 @@ class Dice(Random):
 
     def tree(self, steps: int, *, has_bugs: bool) -> Part:
         """A bug is never caught, because its fix would change what the run has done long before."""
-        match self.choice(("child", "timeout", "except", "finally", "bug", "sleep", *[""] * 12)):
+        match self.choice(("child", "child", "timeout", "except", "finally", "bug", "sleep", *[""] * 12)):
             case "child":
                 body = self.tree(steps, has_bugs=True)
                 undo = self.choice(("", "function", "task"))

@@ -204,5 +204,8 @@ async def execute_leaf(id_: str, part: Part) -> list[str]:
     function = WORKFLOWS[part.parks] if part.kind == "child" else ACTS[part.kind]
     if part.has_id:
         function = function.options(id=f"{id_}-{part.name}")
+    undo = UNDOS[part.undo]
+    if part.has_id and part.undo == "task":
+        undo = undo.options(id=f"{id_}-{part.name}")
     retry = TWICE if part.kind in {"function", "transaction"} else None
-    return await step(function, id_, part.name, undo=UNDOS[part.undo], pivot=part.pivot, retry=retry)
+    return await step(function, id_, part.name, undo=undo, pivot=part.pivot, retry=retry)

@@ -64,7 +64,7 @@ class StepCall(msgspec.Struct, kw_only=True, eq=False):
     is_on_the_loop: bool = True
     """False if `function` only passes the work on to a thread or another process."""
     is_cleanup: bool = False
-    """Whether the body has called the step while it was handling an exception."""
+    """Whether the body has called the step while it was handling a bug or a cancellation."""
     is_answer: bool = False
     """Whether the step answers an update. Its record then counts whatever the value of the answer is."""
     key_of_task: str = ""

@@ -60,7 +60,11 @@ class Replayer:
         """Feed the body all records. A long replay takes seconds, so this yields before each one."""
         for position, record in self._records.items():
             yield
-            self._match(position, record, self._details[position])
+            turn = self.body.turn
+            detail = self._details[position]
+            self._match(position, record, detail)
+            if not detail.until:  # Even if it does not match, so that later timers and their steps still may.
+                self.body.turn = turn + 1
 
     @property
     def problem(self) -> MustPark | None:

@@ -101,7 +101,8 @@ class RetryElsewhere(Conflict):
     """A retry is refused, and the way forward is another run: its parent, or its parked child."""
 
     def __init__(self, message: str, *, path: str | None) -> None:
-        super().__init__(message, hint=f"see what can be done with {path or 'that run in its app'}")
+        hint = f"`coterie runs show TARGET {path}` says what can be done" if path else "retry that run"
+        super().__init__(message, hint=hint)
         self.path: str | None = path
         """The other run, unless it belongs to another app."""
 

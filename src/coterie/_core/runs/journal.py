@@ -72,7 +72,7 @@ class StepDetail(msgspec.Struct, frozen=True, array_like=True, omit_defaults=Tru
     failed_attempts: tuple[FailedAttempt, ...] = ()
     """The attempts that the last node has retried."""
     is_cleanup: bool = False
-    """Whether the body has called the step while it was handling an exception."""
+    """Whether the body has called the step while it was handling a bug or a cancellation."""
     is_skipped: bool = False
     """In a start record, that the step counts as never called. The run then has the mark `SKIPS_STEPS`."""
 

@@ -13,7 +13,7 @@ from coterie._core.runs.journal import read_detail
 from coterie._core.runs.ready_queues import EXTERNAL
 from coterie._core.runs.search import checked_filter, find_runs
 from coterie._core.runs.stalls import has_stalled_step, read_stalls
-from coterie._core.runs.state import PENDING, RunRecord, Status
+from coterie._core.runs.state import ENDED, PENDING, RunRecord, Status
 from coterie._core.tasks.block import definitions_of
 from coterie._core.tasks.recovery import StoredReply, check_retry, has_acceptable_changes
 from coterie._core.tasks.task import TaskDefinition
@@ -144,7 +144,11 @@ def _repaired_child(inspected: Inspection) -> str | None:
 
 def undone_by_cancel(inspected: Inspection) -> list[str]:
     """Return the steps that a cancellation would undo, in that order. An open child undoes its own steps."""
-    children = {each.step: None for each in inspected.steps if each.is_open and each.child}
+    children = {
+        each.step: None
+        for each in inspected.steps
+        if each.is_open and each.child and each.child_status not in ENDED
+    }
     return [*(f"the steps of the child {name}" for name in children), *inspected.replayed.undo]
 
 
