@@ -65,40 +65,32 @@ class Dice(Random):
         has_id = kind == "task" and self.random() < 0.3
         return Part(kind, next(self.names), (), undo, fault, self.choice((0, 0, 1, 3)), has_id=has_id)
 
-    def split(self, steps: int, *, has_bugs: bool) -> tuple[Part, ...]:
-        first = self.randint(1, steps - 1)
-        return self.tree(first, has_bugs=has_bugs), self.tree(steps - first, has_bugs=has_bugs)
-
-    def tree(self, steps: int, *, has_bugs: bool) -> Part:
-        """A bug is never caught, because its fix would change what the run has done long before."""
-        match self.choice(("child", "child", "timeout", "except", "finally", "bug", "sleep", *[""] * 12)):
-            case "child":
-                body = self.tree(steps, has_bugs=True)
-                undo = self.choice(("", "function", "task"))
-                has_id, parks = self.random() < 0.3, self.random() < 0.2
-                return Part("child", next(self.names), (body,), undo, has_id=has_id, parks=parks)
-            case "timeout":
-                return Part("timeout", "", (self.tree(steps, has_bugs=has_bugs),), ticks=self.choice((2, 20)))
-            case "except":
-                return Part(
-                    "except",
-                    next(self.names),
-                    (self.tree(steps, has_bugs=False), self.leaf("function", is_plain=True)),
-                )
-            case "finally":
-                return Part(
-                    "finally", "", (self.tree(steps, has_bugs=has_bugs), self.leaf("function", is_plain=True))
-                )
-            case "bug" if has_bugs:
-                return Part(
-                    "sequence", "", (Part("bug", ticks=self.choice((0, 2))), self.tree(steps, has_bugs=True))
-                )
-            case "sleep":
-                return Part("sequence", "", (Part("sleep", ticks=1), self.tree(steps, has_bugs=has_bugs)))
+    def tree(self, steps: int, above: tuple[str, ...] = ()) -> Part:
+        """Draw a part of a body. `above` has the kinds of the parts around it."""
+        kind = self.choice(("child", "child", "timeout", "except", "finally", "bug", "sleep", *[""] * 12))
+        if kind == "child":
+            undo = self.choice(("", "function", "task"))
+            has_id, parks = self.random() < 0.3, self.random() < 0.2
+            return Part(kind, next(self.names), (self.tree(steps),), undo, has_id=has_id, parks=parks)
+        if kind == "timeout":
+            return Part(kind, "", (self.tree(steps, (*above, kind)),), ticks=self.choice((2, 20)))
+        if kind in {"except", "finally"}:
+            return Part(kind, "", (self.tree(steps, (*above, kind)), self.leaf("function", is_plain=True)))
+        if kind == "sleep" or (kind == "bug" and not may_hide_a_bug(above)):
+            return Part("sequence", "", (Part(kind, ticks=self.choice((0, 1, 2))), self.tree(steps, above)))
         if steps == 1:
             return self.leaf(self.choice(STEPS[:-1]))
         kind = self.choice(("sequence", "sequence", "gather", "first", "group"))
-        return Part(kind, "", self.split(steps, has_bugs=has_bugs))
+        left = self.randint(1, steps - 1)
+        return Part(kind, "", (self.tree(left, (*above, kind)), self.tree(steps - left, (*above, kind))))
+
+
+def may_hide_a_bug(above: tuple[str, ...]) -> bool:
+    """Return whether a run could get past a bug, by catching it or by cancelling its cleanup.
+
+    The fix would then change what the run has done long before, which needs a new version of the workflow.
+    """
+    return "except" in above or ("finally" in above and bool({"first", "timeout"} & {*above}))
 
 
 def draw(seed: int) -> Part:
@@ -109,7 +101,7 @@ def draw(seed: int) -> Part:
     while left:
         steps = dice.randint(1, left)
         left -= steps
-        part = dice.tree(steps, has_bugs=True)
+        part = dice.tree(steps)
         if part.kind in STEPS and dice.random() < 0.3 and not any(each.pivot for each in parts):
             part = replace(part, pivot=True, undo="")
         parts += [part, *[Part("signal")] * dice.choice((0, 0, 0, 0, 1, 2))]

@@ -62,7 +62,7 @@ orders: dict[str, Order] = {}
 
 
 def names_in(part: Part) -> set[str]:
-    return {path[-1].name for path in part.walk()}
+    return {path[-1].name for path in part.walk()} - {""}
 
 
 async def act(id_: str, name: str) -> list[str]:
