@@ -7,17 +7,19 @@ import glob
 import io
 import mmap
 import os
+import ssl
 import stat
 import tempfile
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import ExitStack, suppress
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from ..errors import os_error, refuse
 from .disk import File
 from .environment import Environment
 from .files import FIRST_FD, DirectoryEntries, DirectoryEntry, Files, SimulatedFile, describe, open_flags
-from .patches import Patches, Replacement, refused
+from .patches import Patches, Replacement, outside, refused
 
 if TYPE_CHECKING:
     from _typeshed import FileDescriptorLike, FileDescriptorOrPath, ReadableBuffer, StrOrBytesPath
@@ -36,6 +38,7 @@ def patch(patches: Patches) -> None:
     ):
         patches.simulate(os, {name: kind(act) for name, act in calls.items()})
     patches.simulate(fcntl, dict.fromkeys(("flock", "lockf"), _on_descriptor(_lock)))
+    patches.simulate(ssl.SSLContext, {"load_cert_chain": _load_cert_chain})
     hint = "use files and directories only"
     for name in ("link", "symlink", "chdir", "mkfifo", "chroot"):
         patches.simulate(os, {name: _only_on_hosts(refused(f"os.{name}", hint))})
@@ -44,6 +47,31 @@ def patch(patches: Patches) -> None:
     for module, name in ((tempfile, "_TemporaryFileCloser"), (glob, "_StringGlobber")):
         if hasattr(module, name):
             patches.replace_within(getattr(module, name))
+
+
+def _load_cert_chain(
+    _here: Environment,
+    original: Callable[..., None],
+    context: ssl.SSLContext,
+    certfile: str,
+    keyfile: str | None = None,
+    password: object = None,
+) -> None:
+    """Pass a host's certificate and key to OpenSSL, which sees only the real machine, through pipes."""
+    if os.fspath(certfile).startswith("/proc/"):  # It is a real file in memory.
+        original(context, certfile, keyfile, password)
+        return
+    contents = [Path(each).read_bytes() for each in (certfile, keyfile or certfile)]
+    with outside(), ExitStack() as stack:
+        paths = []
+        for content in contents:
+            reader, writer = os.pipe()
+            stack.callback(os.close, reader)
+            os.set_blocking(writer, False)  # OpenSSL refuses a file that is too large for the pipe.
+            os.write(writer, content)
+            os.close(writer)
+            paths.append(f"/dev/fd/{reader}")
+        original(context, *paths, password)
 
 
 def _memory_map(original: Any) -> type:
