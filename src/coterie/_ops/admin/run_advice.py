@@ -60,8 +60,9 @@ async def actions_for(runs: Runs, inspected: Inspection) -> Advice:
         actions += await _ways_out(runs, inspected)
     if refusal is None:
         return Advice(actions, None, None)
-    see_run = refusal.path if isinstance(refusal, RetryElsewhere) else None
-    return Advice(actions, redact(f"{refusal.message}; {refusal.hint}"), see_run)
+    if isinstance(refusal, RetryElsewhere):
+        return Advice(actions, redact(refusal.message), refusal.path)
+    return Advice(actions, redact(f"{refusal.message}; {refusal.hint}"), None)
 
 
 @query("runs count")

@@ -89,8 +89,7 @@ export function situation(run) {
       ...(hasError ? failure(run) : wait(run)),
       ...consequences(run),
       "Code mismatch": !ended && problem !== run.note && problem && prose(capitalize(problem)),
-      "Retry refused":
-        retry_refusal && prose(capitalize(retry_refusal.replace(/; `(fork`|coterie runs show).*/, ""))),
+      "Retry refused": retry_refusal && prose(capitalize(retry_refusal.replace(/; `fork`.*/, ""))),
       "Continue at": run.see_run && runLink(run.see_run),
     },
     "strip",
