@@ -42,7 +42,7 @@ def import_lazy_modules_of_program(app: object) -> None:
     for name in _lazy_modules(partial(_is_of_program, app)):
         try:
             importlib.import_module(name)
-        except ModuleNotFoundError as error:
+        except ImportError as error:
             # `lazy from module import name` also lists `module.name`, which need not be a module.
             if error.name != name:
                 _log.warning("the lazily imported module %s could not be loaded: %s", name, error)
