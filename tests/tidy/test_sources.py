@@ -259,6 +259,7 @@ def log_formats(tree: ast.AST) -> Iterator[str]:
             yield from (each for each in constants if isinstance(each, str))
 
 
+@pytest.mark.ci
 def test_a_log_format_with_two_values_has_four_words_to_search_for() -> None:
     terse = [
         f"{name}: {text}"

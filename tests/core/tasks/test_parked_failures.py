@@ -301,6 +301,7 @@ async def test_the_advice_works_after_the_failed_step_has_changed(
     assert (await counts())["reserve"] == 1
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("applied_after_s", [0.0, 20.0], ids=["applied", "late"])
 @pytest.mark.parametrize("then", ["retry", "cancel"])
 @pytest.mark.parametrize("phase", ["parking", "retry"])

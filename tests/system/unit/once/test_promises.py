@@ -30,7 +30,6 @@ def broken_cells(folder: Path, **urls: str) -> dict[str, str]:
     return {cell: outcome for cell, outcome in outcomes.items() if not fnmatch(outcome, expected[cell])}
 
 
-@pytest.mark.end_to_end
 def test_every_cell_keeps_its_promise(tmp_path: Path) -> None:
     broken = broken_cells(
         tmp_path,
