@@ -16,10 +16,11 @@ from coterie._core.ranges import DAY_S
 from coterie._core.runs.client import Runs
 from coterie._core.runs.history import with_result_loaded
 from coterie._core.runs.stalls import read_stalls
-from coterie._core.runs.state import RunRecord, Status, StoredRun, checked_id
-from coterie._core.tasks.child_links import may_have_acted, was_undone, with_key_of_step
+from coterie._core.runs.state import RunRecord, Status, StoredRun
+from coterie._core.tasks.child_links import may_have_acted, was_undone
 from coterie._core.tasks.recovery import needs_restart, retry_for_remote_parent
 from coterie._core.tasks.running_step import key_of_task
+from coterie._core.tasks.workflow import start_for_remote_parent
 from coterie._ops.http.problems import internal_problem, problem_of
 from coterie.errors import Conflict, CorruptData, InvalidArgument, Outcome, Unavailable
 
@@ -84,13 +85,7 @@ class ExportedRuns[A]:
     @idempotent
     async def start_step(self, arguments: A, id: str, undoes: str = "") -> None:  # noqa: A002
         """Start a run as a step of the caller's workflow. An undo passes the idempotency key of its step."""
-        starter = self._workflow().options(id=id)
-        start = replace(starter._template.to_start((), _by_name(arguments)), has_remote_parent=True)
-        if undoes:
-            start = await with_key_of_step(
-                self._workflow()._definition.runs(), start, checked_id("a step", undoes)
-            )
-        await starter._start(start)
+        await start_for_remote_parent(self._workflow().options(id=id), _by_name(arguments), undoes)
 
     @idempotent(by_nature=True)
     async def retry(self, id: str, retries: int, restart: bool = False) -> None:  # noqa: A002
