@@ -89,6 +89,8 @@ class Trial:
             order.is_fixed = True
             async with self.lock:
                 page = await show_run(self.cluster.nodes[0].runtime, run.path)
+                if page.status != status:  # It was cancelled meanwhile.
+                    continue
                 for child in (step for step in page.steps if step.child_status in {"failed", "cancelled"}):
                     other = await show_run(self.cluster.nodes[0].runtime, child.child)
                     assert (other.choices, other.see_run) == ([], run.path), "a child continues alone: rule 3"

@@ -53,7 +53,7 @@ async def scrape(folder: Path) -> list[tuple[str, str]]:
     client = services.client(front, Shop)
     EventualMap(front, "likes", PNCounter)
     Database(front, "books", "postgres://127.0.0.1:1/books")
-    engine = sa.create_engine(f"sqlite:///{folder}/own.db")
+    engine = sa.create_engine(f"sqlite:///{folder}/own.db", poolclass=sa.NullPool)
     metadata = sa.MetaData()
     front.sqlalchemy(engine, metadata)
     metadata.create_all(engine)
