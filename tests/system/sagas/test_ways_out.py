@@ -187,3 +187,41 @@ async def test_a_step_that_a_retry_has_skipped_is_shown_replayed_and_forked() ->
         assert await replay_run(shop, await record_run(trip._definition.runs(), run.path)) == ""
         assert await (await run.fork("do")).result() == key
         await until(lambda: done == ["hotel", "undo hotel", "hotel", "confirm", "confirm"])
+
+
+async def release(what: str) -> None:
+    done.append(f"release {what}")
+    if "release" in bugs:
+        raise Conflict("only half of it was released")
+    await asyncio.sleep(5)
+
+
+@shop.workflow
+async def released_trip() -> str:
+    async with asyncio.TaskGroup() as group:
+        hotel = group.create_task(step(book, "hotel", undo=release))
+        group.create_task(buggy())
+    return hotel.result()
+
+
+@pytest.mark.parametrize("fault", ["release", "crash"])
+@virtual
+async def test_an_undo_that_a_bug_has_begun_is_finished_and_its_step_runs_again(fault: str) -> None:
+    bugs.update(["body", fault])
+    async with Cluster(shop, nodes=1) as cluster:
+        run = await released_trip.start()
+        await until(lambda: "release hotel" in done)
+        if fault == "crash":
+            await cluster.kill(0)
+            bugs.clear()
+            await cluster.add()
+        else:
+            assert await stopped(run) == "parked"
+            steps = [(each.step, each.state) for each in (await page_of(cluster, run.path)).steps]
+            assert ("undo book", "done") not in steps
+            bugs.clear()
+            await run.retry()
+        assert await stopped(run) == "parked"
+        await run.retry()
+        await run.result()
+    assert done[-2:] == ["release hotel", "hotel"]

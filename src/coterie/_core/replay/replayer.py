@@ -7,7 +7,7 @@ from ..effects.error_registry import ErrorRegistry
 from ..errors import Diverged, InvalidArgument
 from ..runs.causes import Cause
 from ..runs.exceptions import MustPark
-from ..runs.journal import CANCEL, UNDO, StepDetail, read_detail, step_numbers
+from ..runs.journal import CANCEL, UNDO, StepDetail, is_undone, read_detail, step_numbers
 from ..runs.state import RunRecord
 from .body import BODY_RAISED, Body
 from .commands import Recorded, StepCall, UndoCall, WaitCall
@@ -45,6 +45,8 @@ class Replayer:
         """Descriptions of the recorded steps that need an undo which the body no longer provides."""
         self.undone: list[str] = []
         """The positions of the steps that were undone after the body had ended."""
+        self.half_undone: list[StepCall] = []
+        """The steps whose undo has begun, although the body no longer asks for it."""
         self.last: int = max((detail.number for detail in details.values()), default=0)
         """The highest sequence number among the records."""
         self.unmatched: set[str] = set()
@@ -128,7 +130,7 @@ class Replayer:
         call = body.open.get(target)
         try:
             if position != target and not isinstance(call, UndoCall):
-                self._record_undo(target, record)
+                self._record_undo(target, record, detail)
             elif call is None and position != CANCEL:
                 is_from_before_a_retry = detail.on_retry is not None or detail.is_skipped
                 if not (detail.until and (is_from_before_a_retry or position in body.withdrawn)):
@@ -143,9 +145,12 @@ class Replayer:
             self.unmatched.add(position)
             self.divergence = self.divergence or stuck
 
-    def _record_undo(self, position: str, undo: StepRecord) -> None:
+    def _record_undo(self, position: str, undo: StepRecord, detail: StepDetail) -> None:
         """Handle an undo that the body does not ask for. Unless the run is being undone, it must stop."""
         self.undone.append(position)
+        call = self.body.undoable.get(position) or self.body.open.get(position)
+        if detail.is_start and isinstance(call, StepCall):
+            self.half_undone.append(call)
         if self._run.outcome.cause is None and self.divergence is None:
             self.divergence = self.body.programming_error or MustPark(
                 f"the step {undo.name.removeprefix('undo ')!r} was undone, but the body relies on it now. "
@@ -186,7 +191,7 @@ class Replayer:
         run = self._run
         record = self._records[position]
         detail = read_detail(record.detail)
-        is_stranded = detail.needs_undo and not detail.copied and position + UNDO not in self._records
+        is_stranded = detail.needs_undo and not detail.copied and not is_undone(self._records, position)
         if self.divergence is not None and not is_stranded:
             return
         step = f"step {step_numbers(self._records)[position.removesuffix(UNDO)]}"

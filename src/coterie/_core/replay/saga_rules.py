@@ -24,6 +24,7 @@ from ..runs.journal import (
     UNDO,
     OnRetry,
     StepDetail,
+    is_undone,
     ordered_records,
     read_detail,
 )
@@ -34,7 +35,8 @@ from .replayer import Replayer
 type Records = Mapping[str, StepRecord]
 
 # Rule 1: All or nothing. A run that succeeds relies on no undone step. A run that fails or is cancelled has
-# undone every step that has an `undo` and may have acted. `Body.undoable` lists those steps.
+# undone every step that has an `undo` and may have acted. `Body.undoable` lists those steps. An undo that has
+# begun is finished, even if the code no longer asks for it: see `Replayer.half_undone`.
 
 
 def undos_since(records: Records, failed: Collection[str]) -> list[StepRecord]:
@@ -78,7 +80,7 @@ def steps_not_undone(records: Records) -> dict[str, StepDetail]:
         position: detail
         for position, detail in details.items()
         if (detail.arguments or position == TASK_STEP)
-        and not (position.endswith(UNDO) or position + UNDO in records or detail.is_skipped)
+        and not (position.endswith(UNDO) or is_undone(records, position) or detail.is_skipped)
     }
 
 
@@ -283,16 +285,16 @@ def with_reactions_taken_back(
     other step may have undone work, so the run must be cancelled. After a pivot, `restart` skips it too.
     """
     journal = without_calls(records, reactions)
-    for position, record in ordered_records(records).items():
+    latest = ordered_records(records)
+    for position, record in latest.items():
         detail = read_detail(record.detail)
-        is_undone = position + UNDO in records
         if position not in reactions or not (detail.arguments or record.result):  # Timeouts begin again.
             continue
         if not detail.arguments:  # A signal cannot be received again.
             journal[position + START_SUFFIX] = _open_again(record, OnRetry.REUSE)
-        elif detail.interrupted and not is_undone:
+        elif detail.interrupted and position + UNDO not in latest:
             journal[position + START_SUFFIX] = _open_again(record, OnRetry.EXECUTE)
-        elif is_undone or (restart and replayer.is_past_pivot):
+        elif is_undone(records, position) or (restart and replayer.is_past_pivot):
             skipped = StepDetail(
                 detail.at, detail.arguments, took_s=detail.took_s, until=LATEST, is_skipped=True
             )

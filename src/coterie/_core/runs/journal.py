@@ -109,6 +109,12 @@ def ordered_records(records: Mapping[str, StepRecord]) -> dict[str, StepRecord]:
     return {position: latest[position] for position in sorted(latest, key=sort_key)}
 
 
+def is_undone(records: Mapping[str, StepRecord], position: str) -> bool:
+    """Return whether the undo of the step at `position` has finished."""
+    undo = records.get(position + UNDO)
+    return undo is not None and not read_detail(undo.detail).is_start
+
+
 def step_numbers(positions: Iterable[str]) -> dict[str, int]:
     """Map the positions from `ordered_records` to the step numbers that are shown to users."""
     calls = (each for each in positions if each != CANCEL and not each.endswith(UNDO))

@@ -4,6 +4,8 @@ The link omits what can be computed. For a child it is `name/id`. For `step(task
 since the step's result is the id.
 """
 
+import asyncio
+
 import msgspec
 from msgspec.structs import replace
 
@@ -16,7 +18,7 @@ from ..runs.history import load_journal, read_history
 from ..runs.journal import CHILD, StepDetail, ordered_records, read_detail
 from ..runs.keys import RunKeys
 from ..runs.starting import Start
-from ..runs.state import Parent, RunRecord, path_of
+from ..runs.state import Parent, RunRecord, StoredRun, path_of
 from ..storage.reading import pages
 from .running_step import salted
 
@@ -57,37 +59,53 @@ async def read_children(runs: Runs, run: RunRecord) -> list[str]:
     return [path for path in dict.fromkeys(paths) if path]
 
 
-async def stale_link_of(runs: Runs, path: str) -> Parent | None:
-    """Return a run's link to its parent, if a retry has taken back its step or that of an ancestor.
+class StaleLinks:
+    """Finds the ended runs whose ids a retry has freed. A fan-out asks often, so a journal is read once."""
 
-    The call that replaces that step may then have the run's id.
-    """
-    stored = await runs.get(path)
-    if stored is None or not stored.run.has_ended:
+    def __init__(self, runs: Runs) -> None:
+        self._runs = runs
+        self._journals: dict[tuple[str, int], dict[str, StepRecord]] = {}
+        self._reading = asyncio.Lock()
+
+    async def of(self, path: str) -> Parent | None:
+        """Return a run's link to its parent, if a retry has taken back its step or that of an ancestor.
+
+        The call that replaces that step may then have the run's id.
+        """
+        stored = await self._runs.get(path)
+        if stored is None or not stored.run.has_ended:
+            return None
+        child = stored.run
+        while (link := child.request.parent) and (above := await self._runs.get(link.path)):
+            parent = above.run
+            if not await self._is_step_of(above, link, child.path):
+                has_replaced_a_run = parent.is_child and parent.request.created > child.request.created
+                return stored.run.request.parent if parent.progress.retries or has_replaced_a_run else None
+            child = parent
         return None
-    child = stored.run
-    while (link := child.request.parent) and (above := await runs.get(link.path)):
-        parent = above.run
-        if not await _is_step_of(runs, parent, link, child.path):
-            has_replaced_a_run = parent.is_child and parent.request.created > child.request.created
-            return stored.run.request.parent if parent.progress.retries or has_replaced_a_run else None
-        child = parent
-    return None
 
+    async def _is_step_of(self, parent: StoredRun, link: Parent, path: str) -> bool:
+        """Return whether the run at `path` is still the step of `parent` to which its `link` refers."""
+        runs, run = self._runs, parent.run
+        prefix = runs.keys.journal(run.path, run.progress.generation)
+        if not link.key.startswith(prefix):  # No retry reaches an earlier generation.
+            return True
+        position = link.key.removeprefix(prefix).removesuffix(CHILD)
+        record = (await self._records_of(parent)).get(position)
+        if record is not None and read_detail(record.detail).is_skipped:
+            return False
+        if record is not None and linked_child(runs.keys, run, position, record) == path:
+            return True
+        entry = await runs.store.get(link.key)
+        return entry is not None and read_record(entry.value).name == path
 
-async def _is_step_of(runs: Runs, parent: RunRecord, link: Parent, path: str) -> bool:
-    """Return whether the run at `path` is still the step of `parent` to which its `link` refers."""
-    prefix = runs.keys.journal(parent.path, parent.progress.generation)
-    if not link.key.startswith(prefix):  # No retry reaches an earlier generation.
-        return True
-    position = link.key.removeprefix(prefix).removesuffix(CHILD)
-    record = ordered_records((await load_journal(runs, parent)).records).get(position)
-    if record is not None and read_detail(record.detail).is_skipped:
-        return False
-    if record is not None and linked_child(runs.keys, parent, position, record) == path:
-        return True
-    entry = await runs.store.get(link.key)
-    return entry is not None and read_record(entry.value).name == path
+    async def _records_of(self, stored: StoredRun) -> dict[str, StepRecord]:
+        """Return a run's records. Later ones are missing, but a retry would have changed its version."""
+        key = stored.run.path, stored.version
+        async with self._reading:
+            if key not in self._journals:
+                self._journals[key] = ordered_records((await load_journal(self._runs, stored.run)).records)
+        return self._journals[key]
 
 
 async def with_key_of_step(runs: Runs, start: Start, step_key: str) -> Start:

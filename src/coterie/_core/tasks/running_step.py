@@ -3,7 +3,7 @@
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol
 
 import msgspec
 
@@ -19,6 +19,9 @@ from ..runs.keys import RunKeys
 from ..runs.stalls import RunStalls
 from ..runs.state import RunRecord
 from ..runs.writer import RunWriter
+
+if TYPE_CHECKING:
+    from .child_links import StaleLinks
 
 _WITHOUT_EFFECT = "_coterie_without_effect"
 
@@ -74,6 +77,11 @@ class RunOfStep(Protocol):
     @property
     def record(self) -> RunRecord:
         """The run's current record."""
+        ...
+
+    @property
+    def stale_links(self) -> StaleLinks:
+        """Says which ids the run's children may take over."""
         ...
 
     @property

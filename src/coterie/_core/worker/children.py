@@ -32,7 +32,6 @@ from ..tasks.child_links import (
     link_to_child,
     linked_child,
     may_have_acted,
-    stale_link_of,
     was_undone,
     with_key_of_step,
 )
@@ -62,7 +61,7 @@ class ChildStep(StepKind):
         start = template.to_start(given.positional, given.keywords, awaited=True)
         start = replace(start, is_unique=not chosen.id, parent=Parent(parent.path, step.key + CHILD))
         if chosen.id and (parent.run.progress.retries or parent.run.is_child):
-            stale = await parent.retry_outages(partial(stale_link_of, parent.runs, start.path))
+            stale = await parent.retry_outages(partial(step.run.stale_links.of, start.path))
             start = replace(start, supersedes=stale)
         if step.key.endswith(UNDO):
             start = await parent.retry_outages(partial(with_key_of_step, parent.runs, start, step.step_key))

@@ -5,6 +5,7 @@ for after a run has failed, see `tasks/recovery.py`.
 """
 
 import logging
+from typing import TYPE_CHECKING
 
 from ..cluster.claims import Lost
 from ..effects import Again, Execution, RetryPolicy, is_outage
@@ -19,6 +20,9 @@ from ..tasks.running_step import StepKind
 from ..telemetry.logs import unexpected
 from .owned_run import OwnedRun
 from .reporting import format_error
+
+if TYPE_CHECKING:
+    from .attempt import OpenStep
 
 _log = logging.getLogger("coterie.workflows")
 
@@ -63,32 +67,31 @@ def failed_attempt(owned: OwnedRun, verdict: Again) -> FailedAttempt | None:
     return FailedAttempt(number, owned.runs.clock.time(), format_error(error), traceback)
 
 
-async def back_off(
-    owned: OwnedRun, call: StepCall, execution: Execution, verdict: Again, history: tuple[FailedAttempt, ...]
-) -> None:
-    """Wait before the next attempt. `history` has the attempts that have failed on this node.
+async def back_off(step: OpenStep, execution: Execution, verdict: Again) -> None:
+    """Wait before the next attempt of a step or an undo.
 
     The step of a workflow waits in memory. A task waits in the engine, so this raises `RunSuspended` for it.
     """
+    owned, history = step.owned, step.failed_attempts
     error = verdict.error
     if error is not None:
         level = logging.WARNING
         if 0 < verdict.tries.outages < _MANY_OUTAGES:
             level = logging.INFO
         text = "%s of %s failed and will be retried: %s"
-        _log.log(level, text, call.name, owned.writer.path, format_error(error), exc_info=unexpected(error))
+        _log.log(level, text, step.name, owned.writer.path, format_error(error), exc_info=unexpected(error))
     if owned.definition.has_body:
-        await owned.back_off(call.position, _delay_of(call, verdict), verdict.pause_s, history)
+        await owned.back_off(step.call.position, _delay_of(step.name, verdict), verdict.pause_s, history)
     elif error is not None:  # Without an error, the task's timer has fired, whatever this node's clock says.
         await _store_backoff(owned, execution, verdict, format_error(error), history)
         raise RunSuspended
     await owned.writer.check_owned()  # Otherwise the retry could run after another node has undone the step.
 
 
-def _delay_of(call: StepCall, verdict: Again) -> Delay | None:
+def _delay_of(name: str, verdict: Again) -> Delay | None:
     if verdict.tries.outages and verdict.pause_s <= _LONG_PAUSE_S:
         return None
-    reason = f"the step {call.name!r} has failed and will be retried"
+    reason = f"the step {name!r} has failed and will be retried"
     if verdict.error is not None:
         reason += f": {format_error(verdict.error)}"
     return Delay(reason, verdict.tries.failures + 1)

@@ -1,6 +1,7 @@
 """The timeline of a run: when each step started, how long it took, and its outcome."""
 
 import asyncio
+import heapq
 from collections.abc import Mapping
 from typing import NamedTuple
 
@@ -210,10 +211,8 @@ def steps_of(
             steps.append(_recorded(position, records[position], last))
             steps[-1].number = str(numbers.get(position.removesuffix(UNDO), ""))
         last = max(last, details[position].at)
-    for position, detail in details.items():
-        if detail.is_skipped:
-            step = _recorded(position, records[position], last)
-            steps.insert(sum(details[each.position].at <= detail.at for each in steps), step)
+    skipped = [_recorded(at, records[at], last) for at, detail in details.items() if detail.is_skipped]
+    steps = [*heapq.merge(steps, skipped, key=lambda step: details[step.position].at)]
     is_running = run.status is Status.RUNNING
     if run.outcome.cause is not None and not run.has_ended and not waiting:
         state = "in progress" if is_running else "next"
