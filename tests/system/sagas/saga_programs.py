@@ -6,6 +6,10 @@ from dataclasses import dataclass, fields, replace
 from random import Random
 
 STEPS = ("function", "transaction", "task", "remote", "child")
+VARIANTS = {
+    "function": ("", "", "def"),
+    "task": ("", "", "def", "name", "former_names"),  # With the last two, the fix renames it.
+}
 FAULTS = (
     "outage",  # It fails without an effect, until the fix.
     "lost",  # It acts, and then fails, until the fix.
@@ -14,18 +18,30 @@ FAULTS = (
     "crash",  # Its node dies just after its effect.
     "cancel",  # The run is cancelled just after its effect.
 )
+UNDO_FAULTS = (
+    "lost",
+    "crash",
+    "deploy",  # As `crash`, and the next node has the fix.
+)
 
 
 @dataclass(frozen=True)
 class Part:
-    """A step, or a way to combine `parts`. A child has its body as its only part."""
+    """A step, a message, or a way to combine `parts`.
+
+    A child has its body as its only part. An update is received before its parts, and answered after them
+    unless its fault is `forgotten`. At `continue`, the run continues as new with the parts that follow.
+    """
 
     kind: str
     name: str = ""
     parts: tuple[Part, ...] = ()
     undo: str = ""
     """The kind of step that undoes it."""
+    variant: str = ""
+    """How it is declared. The undo of a `def` is a `def` too."""
     fault: str = ""
+    undo_fault: str = ""
     ticks: int = 0
     """How long it takes, or may take."""
     pivot: bool = False
@@ -63,15 +79,33 @@ class Dice(Random):
         if kind == "remote" and fault == "crash":
             fault = "lost"
         has_id = kind == "task" and self.random() < 0.3
-        return Part(kind, next(self.names), (), undo, fault, self.choice((0, 0, 1, 3)), has_id=has_id)
+        return Part(
+            kind,
+            next(self.names),
+            undo=undo,
+            variant=self.choice(VARIANTS.get(kind, ("",))),
+            fault=fault,
+            undo_fault=self.undo_fault(undo),
+            ticks=self.choice((0, 0, 1, 3)),
+            has_id=has_id,
+        )
+
+    def undo_fault(self, undo: str) -> str:
+        if undo in {"", "transaction"} or self.random() < 0.7:
+            return ""
+        return "lost" if undo == "remote" else self.choice(UNDO_FAULTS)
+
+    def child(self, body: Part) -> Part:
+        undo = self.choice(("", "function", "task"))
+        has_id, parks = self.random() < 0.3, self.random() < 0.2
+        fault = self.undo_fault(undo)
+        return Part("child", next(self.names), (body,), undo, undo_fault=fault, has_id=has_id, parks=parks)
 
     def tree(self, steps: int, above: tuple[str, ...] = ()) -> Part:
         """Draw a part of a body. `above` has the kinds of the parts around it."""
         kind = self.choice(("child", "child", "timeout", "except", "finally", "bug", "sleep", *[""] * 12))
         if kind == "child":
-            undo = self.choice(("", "function", "task"))
-            has_id, parks = self.random() < 0.3, self.random() < 0.2
-            return Part(kind, next(self.names), (self.tree(steps),), undo, has_id=has_id, parks=parks)
+            return self.child(self.tree(steps))
         if kind == "timeout":
             return Part(kind, "", (self.tree(steps, (*above, kind)),), ticks=self.choice((2, 20)))
         if kind in {"except", "finally"}:
@@ -83,6 +117,29 @@ class Dice(Random):
         kind = self.choice(("sequence", "sequence", "gather", "first", "group"))
         left = self.randint(1, steps - 1)
         return Part(kind, "", (self.tree(left, (*above, kind)), self.tree(steps - left, (*above, kind))))
+
+    def stage(self, steps: int, *, may_be_pivot: bool) -> Part:
+        """Draw a part of the outermost body. Two shapes that `tree` seldom draws get their own share."""
+        shape = self.random()
+        if shape < 0.08:
+            bug = Part("bug", ticks=self.choice((1, 2)))
+            return Part("group", parts=(self.tree(steps, ("group",)), bug))
+        is_timed_child = shape < 0.16
+        if is_timed_child:
+            last = replace(self.leaf("function"), undo="function", fault=self.choice(("", "lost")))
+            body = Part("sequence", parts=(self.tree(steps, ("timeout",)), last))
+            part = self.child(Part("timeout", parts=(body,), ticks=20))
+        else:
+            part = self.tree(steps)
+        if may_be_pivot and part.kind in STEPS and (is_timed_child or self.random() < 0.3):
+            return replace(part, pivot=True, undo="", undo_fault="")
+        return part
+
+    def add_update(self, parts: list[Part]) -> None:
+        index = self.randrange(len(parts))
+        end = index + (parts[index].kind != "signal" and not parts[index].pivot and self.random() < 0.5)
+        fault = self.choice(("", "", "forgotten"))
+        parts[index:end] = [Part("update", parts=tuple(parts[index:end]), fault=fault)]
 
 
 def may_hide_a_bug(above: tuple[str, ...]) -> bool:
@@ -101,10 +158,12 @@ def draw(seed: int) -> Part:
     while left:
         steps = dice.randint(1, left)
         left -= steps
-        part = dice.tree(steps)
-        if part.kind in STEPS and dice.random() < 0.3 and not any(each.pivot for each in parts):
-            part = replace(part, pivot=True, undo="")
+        part = dice.stage(steps, may_be_pivot=not any(each.pivot for each in parts))
         parts += [part, *[Part("signal")] * dice.choice((0, 0, 0, 0, 1, 2))]
+    if dice.random() < 0.25:
+        dice.add_update(parts)
+    if dice.random() < 0.15:
+        parts.insert(dice.randint(1, len(parts)), Part("continue"))
     return Part("sequence", "", tuple(parts), parks=dice.random() < 0.2)
 
 
@@ -116,6 +175,6 @@ def simpler(part: Part) -> Iterator[Part]:
             yield replace(part, parts=(*before, *after))
         for variant in (*inner.parts, *simpler(inner)):
             yield replace(part, parts=(*before, variant, *after))
-    for option in ("undo", "fault", "ticks", "pivot", "has_id", "parks"):
+    for option in ("undo", "variant", "fault", "undo_fault", "ticks", "pivot", "has_id", "parks"):
         if getattr(part, option):
             yield replace(part, **{option: type(getattr(part, option))()})

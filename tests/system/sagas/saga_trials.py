@@ -7,22 +7,30 @@ import asyncio
 import logging
 import sys
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from itertools import batched
+from threading import current_thread
+from unittest.mock import patch
 
+from saga_oracle import add_bookings, has_undone_pivot, violations
 from saga_programs import Part, draw, simpler
-from saga_shop import SIGNALS, WORKFLOWS, Order, bank, bookings, names_in, orders, shop
+from saga_shop import ASK, SIGNALS, THANKS, WORKFLOWS, Order, bank, orders, shop
 from virtual import simulate
 
+from coterie._core.effects import RetryPolicy
+from coterie._core.runs.client import Runs
+from coterie._core.worker import retries
 from coterie._ops.admin.run_details import show_run
-from coterie.errors import Conflict
+from coterie.errors import Conflict, NotRunning, Parked, Unavailable
 from coterie.testing import Cluster
 
 TOGETHER = 20
 """How many workflows share a cluster, and the crashes of its node."""
 MAX_ACTIONS = 6
 MAX_TICKS = 3000
+UNDO_POLICY = RetryPolicy(attempts=2, longest_s=0.01)
+"""The real one takes an hour to give up."""
 
 
 class Trial:
@@ -32,14 +40,18 @@ class Trial:
         self.cluster, self.tick_s = cluster, tick_s
         self.lock, self.crash = asyncio.Lock(), asyncio.Event()
         self.seen: Counter[str] = Counter()
+        self.senders: dict[str, asyncio.Task] = {}
+        """By run, the client that has sent it an update."""
 
     async def run(self, programs: Sequence[Part]) -> list[str]:
         """Return the first rule that each workflow has broken, or an empty string."""
-        async with self.cluster, asyncio.TaskGroup() as group:
-            crashing = group.create_task(self.keep_crashing())
-            verdicts = await asyncio.gather(*(self.judge(str(n), each) for n, each in enumerate(programs)))
-            async with self.lock:
-                crashing.cancel()
+        with patch.object(retries, "_UNDO_POLICY", UNDO_POLICY):
+            async with self.cluster, asyncio.TaskGroup() as group:
+                crashing = group.create_task(self.keep_crashing())
+                judging = (self.judge(str(number), each) for number, each in enumerate(programs))
+                verdicts = await asyncio.gather(*judging)
+                async with self.lock:
+                    crashing.cancel()
         return verdicts
 
     async def keep_crashing(self) -> None:
@@ -47,38 +59,71 @@ class Trial:
             async with self.lock:
                 await self.cluster.kill(0)
                 self.crash.clear()
+                for order in orders.values():
+                    order.is_fixed |= order.is_fixed_on_restart
                 await self.cluster.add()
 
     async def judge(self, id_: str, program: Part) -> str:
-        order = orders[id_] = Order(program, self.tick_s, self.crash.set)
+        cancel = asyncio.Event()
+        order = orders[id_] = Order(program, self.tick_s, setter(self.crash), setter(cancel))
         async with self.lock:
             run = await WORKFLOWS[program.parks].options(id=id_).start(id_, "")
-            await send_signals(program, run)
-        cancelling = asyncio.create_task(self.cancel(order, run))
+            await self.send_messages(program, run)
+        cancelling = asyncio.create_task(self.cancel(cancel, run))
         actions: list[str] = []
         try:
             status = await self.operate(order, run, actions)
+            await self.check_sender(run)
         except (AssertionError, Conflict) as error:
-            return f"rule 5: after {actions}, {error}"
+            rule = error if str(error).startswith("rule ") else f"rule 5: {error}"
+            return f"{rule}, after {actions}"
         finally:
             cancelling.cancel()
+            self.dismiss_sender(run)
         async with self.lock:
             relied = await run.result() if status == "done" else []
-            for key, (name, state) in (await bookings(id_, names_in(program))).items():
-                order.acted[key] = name
-                if state == "undone":
-                    order.undone.add(key)
-                if state == "acted again":
-                    order.acted_again.add(name)
+            await add_bookings(id_)
         self.seen.update([status, *actions])
         broken = next(violations(order, status, relied, actions), "")
         return broken and f"{broken}. The run is {status}, after {actions}"
 
-    async def cancel(self, order: Order, run) -> None:
-        await order.cancel.wait()
+    async def cancel(self, wanted: asyncio.Event, run) -> None:
+        await wanted.wait()
         async with self.lock:
             with suppress(Conflict):  # It is past its pivot.
                 await run.cancel()
+
+    async def send_messages(self, program: Part, run) -> None:
+        """Send the signals and the update that a run has not been sent yet."""
+        await send_signals(program, run)
+        if any(part.kind == "update" for part in program.parts):
+            self.dismiss_sender(run)
+            self.senders[run.id] = asyncio.create_task(self.ask(run))
+
+    async def ask(self, run) -> None:
+        """Send the update until it gets an answer or a final error, and then say thanks."""
+        while True:
+            try:
+                async with asyncio.timeout(40 * self.tick_s):
+                    assert (await run.update(ASK, None, id="ask"))["number"] == 1, "rule 6: a wrong answer"
+                break
+            except Conflict:
+                break
+            except Parked, TimeoutError, NotRunning, Unavailable:
+                await asyncio.sleep(4 * self.tick_s)
+        async with self.lock:
+            with suppress(Conflict):  # It has ended.
+                await run.signal(THANKS, None, id="thanks")
+
+    async def check_sender(self, run) -> None:
+        if sender := self.senders.get(run.id):
+            await asyncio.wait([sender], timeout=200 * self.tick_s)
+            assert sender.done(), "rule 6: the update has neither an answer nor an error"
+            sender.result()
+
+    def dismiss_sender(self, run) -> None:
+        if sender := self.senders.pop(run.id, None):
+            sender.cancel()
 
     async def operate(self, order: Order, run, actions: list[str]) -> str:
         """Fix the faults once the run has stopped, and follow the advice. Return how the run has ended."""
@@ -86,26 +131,35 @@ class Trial:
             status = await self.settled(run)
             if status == "done":
                 return status
-            order.is_fixed = True
+            is_first_stop, order.is_fixed = not order.is_fixed, True
             async with self.lock:
                 page = await show_run(self.cluster.nodes[0].runtime, run.path)
                 if page.status != status:  # It was cancelled meanwhile.
                     continue
-                for child in (step for step in page.steps if step.child_status in {"failed", "cancelled"}):
-                    other = await show_run(self.cluster.nodes[0].runtime, child.child)
-                    assert (other.choices, other.see_run) == ([], run.path), "a child continues alone: rule 3"
+                await self.check_children(run, page)
+                if is_first_stop:
+                    await self.check_pivot(order, run, page)
                 while page.see_run:
                     page = await show_run(self.cluster.nodes[0].runtime, page.see_run)
                 action = page.choices[0] if page.choices else None
                 if status != "parked" and (action is None or action.action != "retry" or actions):
                     return status
-                assert action is not None, f"nothing is offered: {page.story}"
-                actions.append(f"{action.action} {action.option}".strip())
-                assert len(actions) <= MAX_ACTIONS, f"the run {page.story}"
-                assert action.action in {"retry", "cancel"}, f"the run {page.story}"
-                handle = WORKFLOWS[page.task == "patient"].handle(page.run.partition("/")[2])
-                await getattr(handle, action.action)(**{action.option: True} if action.option else {})
-                await send_signals(order.program, run)
+                await follow_advice(page, actions)
+                await self.send_messages(order.program, run)
+
+    async def check_children(self, run, page) -> None:
+        """Check that a child that has ended without success points to its parent."""
+        for child in (step for step in page.steps if step.child_status in {"failed", "cancelled"}):
+            other = await show_run(self.cluster.nodes[0].runtime, child.child)
+            assert (other.choices, other.see_run) == ([], run.path), "rule 3: a child continues alone"
+
+    async def check_pivot(self, order: Order, run, page) -> None:
+        """Check that a run is not parked behind a child that has undone itself."""
+        children = [step.child_status for step in page.steps if step.child]
+        if children[-1:] == ["failed"] and page.status == "parked":
+            await add_bookings(run.id)
+            if (await self.cluster.nodes[0].runtime.bindings[Runs].read(run.path)).progress.pivot:
+                assert not has_undone_pivot(order), "rule 4: a pivot that has undone itself binds the run"
 
     async def settled(self, run) -> str:
         ticks = 1.0
@@ -116,7 +170,27 @@ class Trial:
                 status = (await run.status()).status
             if status in {"done", "failed", "cancelled", "parked"}:
                 return str(status)
+        if orders[run.id].begins_at:
+            await self.check_sender(run)
         raise AssertionError(f"the run is still {status}")
+
+
+async def follow_advice(page, actions: list[str]) -> None:
+    """Take the first action that a page offers, and add it to `actions`."""
+    assert page.choices, f"nothing is offered: {page.story}"
+    action = page.choices[0]
+    actions.append(f"{action.action} {action.option}".strip())
+    assert len(actions) <= MAX_ACTIONS, f"the run {page.story}"
+    assert action.action in {"retry", "cancel"}, f"the run {page.story}"
+    assert action.option in {"", "restart"}, f"the fix has changed a step, and the run {page.story}"
+    handle = WORKFLOWS[page.task == "patient"].handle(page.run.partition("/")[2])
+    await getattr(handle, action.action)(**{action.option: True} if action.option else {})
+
+
+def setter(event: asyncio.Event) -> Callable[[], None]:
+    """Return a function with which any thread can set an event. On the loop, it does so at once."""
+    loop, thread = asyncio.get_running_loop(), current_thread()
+    return lambda: event.set() if current_thread() is thread else loop.call_soon_threadsafe(event.set)
 
 
 async def send_signals(program: Part, run) -> None:
@@ -124,41 +198,6 @@ async def send_signals(program: Part, run) -> None:
     with suppress(Conflict):  # It has ended.
         for number in range(sum(part.kind == "signal" for part in program.parts)):
             await run.signal(SIGNALS[(number + len(program.parts)) % 2], number, id=str(number))
-
-
-def violations(order: Order, status: str, relied: list[str], actions: list[str]) -> Iterator[str]:
-    """Compare what a run says with the ledger."""
-    live = {key: name for key, name in order.acted.items() if key not in order.undone}
-    signals = [each for each in relied if each.startswith("signal ")]
-    if signals != [f"signal {number}" for number in range(len(signals))]:
-        yield f"rule 6: the run has received {signals}"
-    for key in {each for each in relied if " " not in each} - live.keys():
-        yield f"rule 1: the run relies on the step {order.acted.get(key)}, which was undone"
-    for name in order.acted_again:
-        yield f"rule 5: the step {name} has acted with a key that was undone"
-    for name, count in Counter(live.values()).items():
-        if count > 1 and "retry restart" not in actions:
-            yield f"rule 5: the step {name} has acted {count} times"
-    for path in order.program.walk():
-        name = path[-1].name
-        is_left = any(each == name and key not in relied for key, each in live.items())
-        is_excused = status == "done" and (name in order.caught or "retry restart" in actions)
-        if is_left and must_be_undone(order, path, relied) and not is_excused:
-            yield f"rule 1 or 2: the step {name} was not undone"
-        if path[-1].pivot and name in {*order.acted.values(), *order.finished} and status != "done":
-            yield f"rule 4: the pivot {name} has acted"
-
-
-def must_be_undone(order: Order, path: tuple[Part, ...], relied: list[str]) -> bool:
-    """Return whether a step or a child around it has an undo. Only its own undoes a finished child."""
-    for part in path:
-        if f"child {part.name}" in relied:
-            continue
-        if part.undo:
-            return True
-        if part.name in order.finished:
-            return False
-    return False
 
 
 def simulated(programs: Sequence[Part], seen: Counter[str] | None = None) -> list[str]:
