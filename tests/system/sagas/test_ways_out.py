@@ -2,11 +2,12 @@
 
 import asyncio
 from contextlib import suppress
+from random import Random
 
 import pytest
 from virtual import until, virtual
 
-from coterie import App, CoterieError, Retry, step, step_key
+from coterie import App, CoterieError, Retry, gather, receive, step, step_key
 from coterie._ops.admin.run_details import run_values, show_run
 from coterie.access import Role, grant
 from coterie.errors import Conflict, Parked
@@ -225,3 +226,24 @@ async def test_an_undo_that_a_bug_has_begun_is_finished_and_its_step_runs_again(
         await run.retry()
         await run.result()
     assert done[-2:] == ["release hotel", "hotel"]
+
+
+SIGNALS = {name: shop.signal(name, int) for name in "abc"}
+
+
+@shop.workflow
+async def listen(names: str) -> list[int]:
+    return list(await gather(receive(SIGNALS[name]) for name in names))
+
+
+@pytest.mark.parametrize("seed", range(10))
+@virtual
+async def test_concurrent_receivers_get_their_signals_in_order(seed: int) -> None:
+    dice = Random(seed)
+    names = "".join(dice.choices("abc", k=dice.randint(3, 12)))
+    async with Cluster(shop, nodes=1):
+        run = await listen.start(names)
+        for number, name in enumerate(names):
+            await asyncio.sleep(dice.choice((0, 0, 0.3, 20)))
+            await run.signal(SIGNALS[name], number)
+        assert await run.result() == [*range(len(names))]

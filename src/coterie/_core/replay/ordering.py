@@ -17,7 +17,7 @@ class Order:
         self.last: int = 0
         """The highest sequence number assigned so far."""
         self._numbers: OrderedDict[str, int] = OrderedDict()
-        self._changed: asyncio.Event | None = None  # Created lazily: most runs never wait for their turn.
+        self._changes: dict[str, asyncio.Event] = {}  # By position, so that a turn wakes only its own call.
 
     def __contains__(self, position: str) -> bool:
         return position in self._numbers
@@ -40,15 +40,22 @@ class Order:
     def drop(self, position: str) -> None:
         """Remove a call whose record was delivered or never committed, so that the next call can proceed."""
         self._numbers.pop(position, None)
-        self.notify()
+        if self._changes:
+            self._wake(position, self.next, "")
 
     def notify(self) -> None:
-        """Wake the tasks that are waiting in `changed`."""
-        if self._changed is not None:
-            self._changed.set()
-            self._changed = None
+        """Wake the task that waits for any change."""
+        self._wake("")
 
-    async def changed(self) -> None:
-        """Wait until `next` may have changed, or until `notify` is called."""
-        self._changed = self._changed or asyncio.Event()
-        await self._changed.wait()
+    def notify_all(self) -> None:
+        """Wake all tasks that are waiting in `changed`."""
+        self._wake(*self._changes)
+
+    def _wake(self, *positions: str) -> None:
+        for position in positions:
+            if change := self._changes.pop(position, None):
+                change.set()
+
+    async def changed(self, position: str = "") -> None:
+        """Wait until the call at `position` is next or is dropped. By default, wait for any change."""
+        await self._changes.setdefault(position, asyncio.Event()).wait()

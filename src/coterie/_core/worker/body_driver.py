@@ -3,7 +3,7 @@
 import asyncio
 import heapq
 import itertools
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from functools import partial
 from typing import NamedTuple, Protocol, cast
 
@@ -91,18 +91,18 @@ class BodyDriver:
         """Wait until the body has received all earlier records, after which it cannot withdraw `call`."""
         self.order.number(call.position)
         while self.order.next != call.position and not self.is_halted:
-            await self.order.changed()
+            await self.order.changed(call.position)
         if self.is_halted:
             raise RunSuspended
 
-    def signal_waits(self) -> list[WaitCall]:
-        """Return the open waits for signals."""
-        return [call for call in self._open.values() if isinstance(call, WaitCall)]
+    def signal_waits(self) -> Iterator[WaitCall]:
+        """Yield the open waits for signals, in the order in which they began."""
+        return (call for call in self._open.values() if isinstance(call, WaitCall))
 
-    async def wait_for_end_of(self, calls: Sequence[Recorded]) -> None:
-        """Wait until the body has received or withdrawn one of these open calls, or the run must stop."""
-        while all(call.position in self._open for call in calls) and not self.is_halted:
-            await self.order.changed()
+    async def wait_for_end_of(self, call: Recorded) -> None:
+        """Wait until the body has received or withdrawn an open call, or the run must stop."""
+        while call.position in self._open and not self.is_halted:
+            await self.order.changed(call.position)
 
     async def drive(self, replayer: Replayer, *, is_recovered: bool, cancel: Coro[StepRecord] | None) -> None:
         """Drive a body until it ends or hits a programming error.
@@ -247,6 +247,7 @@ class BodyDriver:
             self.order.number(position)  # It already has a number, unless it found its record in the journal.
         else:
             self._halts.append(error)
+            self.order.notify_all()
         self.order.notify()
 
     async def _deliver_next(self, replayer: Replayer) -> None:
@@ -270,7 +271,7 @@ class BodyDriver:
 
     async def _halt(self) -> BaseException:
         """Let the steps in progress finish, and return the most serious reason why the run must stop."""
-        self.order.notify()
+        self.order.notify_all()
         if self.tasks and not isinstance(self._halts[0], Lost):
             await asyncio.wait(self.tasks.values())
         return max(self._halts, key=_severity)

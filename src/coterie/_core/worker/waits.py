@@ -4,7 +4,6 @@ import asyncio
 from collections.abc import Awaitable
 from contextlib import aclosing, suppress
 from functools import partial
-from itertools import takewhile
 from typing import NamedTuple
 
 from ..concurrency.background import cancel_and_wait
@@ -16,7 +15,7 @@ from ..runs import transitions
 from ..runs.exceptions import RunSuspended
 from ..runs.hints import POLL_S
 from ..runs.journal import START_SUFFIX, StepDetail, read_detail
-from ..runs.mailbox import Mailbox, PendingSignal
+from ..runs.mailbox import Mailbox
 from ..runs.state import FOREVER_S, RunRecord, encode
 from ..runs.writer import NewRecord
 from .body_driver import BodyDriver
@@ -99,6 +98,7 @@ class Waits:
         while True:
             # Take a number first, so that a pending signal wins over a timer that is already due.
             number = order.number(call.position)
+            is_its_turn = order.next == call.position
             mailbox = await self._writer.read_mailbox()
             signal = mailbox.oldest(call.signal.name)
             if signal is None and (call.timeout_s is None or await self._clock.now() < until):
@@ -108,9 +108,11 @@ class Waits:
                 continue
             # Wait for the turn first, so that the wait cannot consume the signal and then lose in `first`.
             await self._driver.wait_for_earlier_records(call)
-            if signal is not None and (rivals := self._waits_for_older(signal, mailbox)):
+            if not is_its_turn:  # An earlier wait may have taken a signal since the read.
+                continue
+            if signal is not None and (rival := self._rival_of(call, mailbox)):
                 order.drop(call.position)
-                await self._driver.wait_for_end_of(rivals)
+                await self._driver.wait_for_end_of(rival)
                 continue
             if signal is None:
                 value = b""
@@ -122,12 +124,18 @@ class Waits:
             if await self._writer.apply(None, also=removal, new=NewRecord(call.position, record)):
                 return record  # Otherwise another signal has changed the mailbox, so try again.
 
-    def _waits_for_older(self, signal: PendingSignal, mailbox: Mailbox) -> list[WaitCall]:
-        """Return the waits that come first, because their signals were sent before `signal`."""
-        older = {each.name for each in takewhile(lambda each: each is not signal, mailbox.signals)}
-        if not older:
-            return []
-        return [call for call in self._driver.signal_waits() if call.signal.name in older]
+    def _rival_of(self, call: WaitCall, mailbox: Mailbox) -> WaitCall | None:
+        """Return a wait that comes first: an earlier one for the same signal, or one for an older signal."""
+        first: dict[str, WaitCall] = {}
+        previous = None
+        for each in self._driver.signal_waits():
+            if each is call and previous is not None:
+                return previous
+            if each.signal.name == call.signal.name:
+                previous = each
+            first.setdefault(each.signal.name, each)
+        oldest = mailbox.oldest(*first)
+        return None if oldest is None or first[oldest.name] is call else first[oldest.name]
 
     async def _watch_mailbox(self, mailbox: Mailbox, until: float) -> bool:
         """Wait in memory if a replay would be costly. Return whether the mailbox has changed in time."""
