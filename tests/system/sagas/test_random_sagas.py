@@ -53,3 +53,19 @@ def test_a_broken_rule_is_found_and_shrunk(monkeypatch: pytest.MonkeyPatch) -> N
     program = Part("sequence", parts=(Part("gather", parts=(charge, Part("remote", "2"))), cancel))
     assert simulated([program])[0].startswith("rule 1 or 2: the step 1 was not undone")
     assert shrunk(program).parts == (charge, cancel)
+
+
+def test_an_undo_with_a_chosen_id_runs_again_after_a_retry() -> None:
+    child = Part("child", "3", (Part("function", "1", ticks=3),), undo="task", has_id=True)
+    both = Part("gather", parts=(child, Part("task", "4", fault="declined")))
+    group = Part("group", parts=(both, Part("bug", ticks=1)))
+    assert simulated([Part("sequence", parts=(group,))]) == [""]
+
+
+def test_a_cancellation_after_a_retry_undoes_the_steps_behind_a_timer() -> None:
+    failing = Part(
+        "sequence", parts=(Part("remote", "1", fault="outage"), Part("function", "2", fault="cancel"))
+    )
+    late = Part("sequence", parts=(Part("sleep", ticks=1), Part("remote", "3", undo="function")))
+    update = Part("update", parts=(Part("gather", parts=(failing, late)),))
+    assert simulated([Part("sequence", parts=(update,))]) == [""]

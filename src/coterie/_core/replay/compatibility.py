@@ -10,7 +10,7 @@ from ..effects import StepRecord
 from ..effects.error_registry import ErrorRegistry
 from ..errors import InvalidArgument
 from ..runs.exceptions import MustPark
-from ..runs.journal import TASK_STEP, UNDO, step_numbers
+from ..runs.journal import TASK_STEP, UNDO, OnRetry, read_detail, step_numbers
 from ..runs.state import RunRecord, Status
 from .body import Continue
 from .commands import Recorded
@@ -99,10 +99,14 @@ def _problem(workflow: WorkflowDefinition[..., Any], run: RunRecord, replayer: R
     return ""
 
 
+def _is_kept(record: StepRecord | None) -> bool:
+    return record is not None and read_detail(record.detail).on_retry is OnRetry.REUSE
+
+
 def _missing_undo(replayer: Replayer, records: Mapping[str, StepRecord]) -> str:
     """Describe a step that the run has undone but that has no `undo` now, or return an empty string."""
     for position in replayer.undone:
-        if position not in replayer.body.undoable:
+        if position not in replayer.body.undoable and not _is_kept(records.get(position)):
             name = records[position + UNDO].name.removeprefix("undo ")
             return f"step {step_numbers(records)[position]}, {name!r}, was undone, but has no undo now"
     return ""

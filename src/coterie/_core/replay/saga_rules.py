@@ -41,7 +41,7 @@ type Records = Mapping[str, StepRecord]
 
 def undos_since(records: Records, failed: Collection[str]) -> list[StepRecord]:
     """Return the undos since the first failed call. An earlier one, as for a loser of `first`, is history."""
-    failed_at = _first_number(records, failed)
+    failed_at = first_number(records, failed)
     undos = (record for position, record in records.items() if position.endswith(UNDO))
     return [record for record in undos if read_detail(record.detail).number >= failed_at]
 
@@ -55,17 +55,24 @@ def check_nothing_undone(run: RunRecord, records: Records, failed: Collection[st
         )
 
 
-def check_nothing_left_behind(records: Records) -> None:
-    """Park a run if a step from before a retry needs an undo, but the body has not reached it again."""
-    names = []
-    for record in ordered_records(records).values():
+def left_behind(records: Records) -> dict[str, StepRecord]:
+    """Return the steps from before a retry that need an undo, but that the body has not reached again."""
+    steps = {}
+    for position, record in ordered_records(records).items():
         detail = read_detail(record.detail)
-        if detail.on_retry is OnRetry.REUSE and detail.needs_undo and not detail.copied:
-            names.append(repr(record.name))
-    if names:
+        is_kept = detail.on_retry is OnRetry.REUSE and not detail.copied
+        if is_kept and detail.needs_undo and not is_undone(records, position):
+            steps[position] = record
+    return steps
+
+
+def check_nothing_left_behind(records: Records) -> None:
+    """Park a run whose code no longer leads to such a step, and so to its undo."""
+    if names := [repr(record.name) for record in left_behind(records).values()]:
         raise MustPark(
             f"all steps were undone except for {', '.join(names)}, which had finished before the retry, "
-            "and which the body has not called again since. Undo the rest by hand, and terminate the run"
+            "and which the body no longer calls. Restore the code and retry the run, or undo the rest by "
+            "hand and terminate it"
         )
 
 
@@ -233,7 +240,7 @@ def _cleanup_risk(body: Body) -> str:
 
 def reopened(records: Records, failed: Collection[str], dropped: Collection[str]) -> dict[str, StepRecord]:
     """Return the journal with which a failed run continues. Timers that were still running begin again."""
-    failed_at = _first_number(records, failed)
+    failed_at = first_number(records, failed)
     journal = {}
     for position, record in ordered_records(records).items():
         detail = read_detail(record.detail)
@@ -332,7 +339,8 @@ def fork_hint(run: RunRecord) -> str:
     )
 
 
-def _first_number(records: Records, positions: Collection[str]) -> float:
+def first_number(records: Records, positions: Collection[str]) -> float:
+    """Return the lowest sequence number of these calls, or infinity if there are none."""
     return min((read_detail(records[position].detail).number for position in positions), default=math.inf)
 
 

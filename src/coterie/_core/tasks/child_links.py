@@ -15,7 +15,7 @@ from ..errors import NotFound
 from ..replay import saga_rules
 from ..runs.client import Runs
 from ..runs.history import load_journal, read_history
-from ..runs.journal import CHILD, StepDetail, ordered_records, read_detail
+from ..runs.journal import CHILD, UNDO, StepDetail, ordered_records, read_detail
 from ..runs.keys import RunKeys
 from ..runs.starting import Start
 from ..runs.state import Parent, RunRecord, StoredRun, path_of
@@ -91,9 +91,11 @@ class StaleLinks:
         if not link.key.startswith(prefix):  # No retry reaches an earlier generation.
             return True
         position = link.key.removeprefix(prefix).removesuffix(CHILD)
-        record = (await self._records_of(parent)).get(position)
-        if record is not None and read_detail(record.detail).is_skipped:
+        records = await self._records_of(parent)
+        step = records.get(position.removesuffix(UNDO))
+        if step is not None and read_detail(step.detail).is_skipped:
             return False
+        record = records.get(position)
         if record is not None and linked_child(runs.keys, run, position, record) == path:
             return True
         entry = await runs.store.get(link.key)
