@@ -182,7 +182,9 @@ async def follow_advice(page, actions: list[str]) -> None:
     actions.append(f"{action.action} {action.option}".strip())
     assert len(actions) <= MAX_ACTIONS, f"the run {page.story}"
     assert action.action in {"retry", "cancel"}, f"the run {page.story}"
-    assert action.option in {"", "restart"}, f"the fix has changed a step, and the run {page.story}"
+    assert action.option in {"", "restart", "interrupt"}, (
+        f"the fix has changed a step, and the run {page.story}"
+    )
     handle = WORKFLOWS[page.task == "patient"].handle(page.run.partition("/")[2])
     await getattr(handle, action.action)(**{action.option: True} if action.option else {})
 

@@ -69,3 +69,9 @@ def test_a_cancellation_after_a_retry_undoes_the_steps_behind_a_timer() -> None:
     late = Part("sequence", parts=(Part("sleep", ticks=1), Part("remote", "3", undo="function")))
     update = Part("update", parts=(Part("gather", parts=(failing, late)),))
     assert simulated([Part("sequence", parts=(update,))]) == [""]
+
+
+def test_a_cleanup_that_had_only_begun_before_the_fix_has_a_way_out() -> None:
+    guarded = Part("sequence", parts=(Part("bug"), Part("function", "1")))
+    cleanup = Part("function", "2", fault="deploy")
+    assert simulated([Part("sequence", parts=(Part("finally", parts=(guarded, cleanup)),))]) == [""]

@@ -247,3 +247,33 @@ async def test_concurrent_receivers_get_their_signals_in_order(seed: int) -> Non
             await asyncio.sleep(dice.choice((0, 0, 0.3, 20)))
             await run.signal(SIGNALS[name], number)
         assert await run.result() == [*range(len(names))]
+
+
+async def send_late(leaves_effects: bool) -> None:
+    await asyncio.sleep(100)
+    await deliver(leaves_effects)
+
+
+async def recall(_leaves_effects: bool) -> None:
+    done.append("recall")
+
+
+@shop.workflow(failed="park")
+async def recalled() -> None:
+    await step(LATE, True, undo=recall)
+
+
+LATE = shop.workflow(send_late)
+
+
+@virtual
+async def test_the_undo_of_a_child_covers_what_it_had_left_before_it_started_over() -> None:
+    bugs.add("send")
+    async with Cluster(shop, nodes=1):
+        run = await recalled.start()
+        assert await stopped(run) == "parked"
+        bugs.clear()
+        await run.retry(restart=True)
+        await run.cancel()
+        assert await stopped(run) == "cancelled"
+    assert done[-1] == "recall"

@@ -265,8 +265,9 @@ def has_reacted_to_a_bug(run: RunRecord, records: Records, replayer: Replayer) -
         return False
     if run.outcome.error.startswith(BODY_RAISED):
         return True
-    for position, detail in _finished(records).items():
+    for position, record in ordered_records(records).items():
         if position in stray:
+            detail = read_detail(record.detail)
             return position.endswith(UNDO) or detail.interrupted or detail.is_cleanup
     return False
 
