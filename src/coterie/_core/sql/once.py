@@ -11,6 +11,8 @@ from contextvars import ContextVar
 from itertools import count
 from typing import Any, NamedTuple, Protocol
 
+from .step_rows import StepRow
+
 
 class ResultFormat(Protocol):
     """Encodes the result of a transaction, so that a later attempt can read it from the step's record."""
@@ -39,6 +41,8 @@ class Once:
         self.body: Body | None = None
         self.has_committed = False
         """Whether `body` has returned, either with its own result or with that of an earlier attempt."""
+        self.reads: list[StepRow] = []
+        """The transactions since the last write, which have only read."""
         self._numbers: defaultdict[str, Iterator[int]] = defaultdict(count)
         self._failed_keys: defaultdict[str, list[str]] = defaultdict(list)
 

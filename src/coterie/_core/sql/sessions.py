@@ -23,6 +23,8 @@ _STEP = "coterie_step"
 _REPLACED = ("begin", "close", "commit", "connection", "invalidate", "reset", "rollback")
 """The methods that a session gets back when its step ends."""
 _SUBTASK_WAIT_S = 5.0
+_MAX_FLUSHES = 100
+"""After this many flushes, SQLAlchemy refuses to commit."""
 
 _RUNNING: ContextVar[StepSession | None] = ContextVar("coterie_step_session", default=None)
 
@@ -252,6 +254,20 @@ class StepSession:
         finally:
             if self._after_commit is not None:
                 leave(*self._after_commit)
+
+    def before_commit(self, action: Callable[[], None]) -> None:
+        """Call `action` in `commit`, after the application's `before_commit` listeners and the last flush."""
+
+        def flush_and_act(session: Session) -> None:
+            if session.in_nested_transaction():
+                return
+            for _ in range(_MAX_FLUSHES):  # A listener of the flush may add objects.
+                session.flush()
+                if not (session.new or session.dirty or session.deleted):
+                    break
+            action()
+
+        sa.event.listen(self._session, "before_commit", flush_and_act)
 
     def note_commit(self) -> None:
         """Record that the database has committed."""

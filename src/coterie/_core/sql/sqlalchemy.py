@@ -6,7 +6,7 @@ import re
 from collections.abc import Awaitable, Callable, Generator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from functools import lru_cache, partial
-from typing import Any
+from typing import Any, cast
 from weakref import WeakKeyDictionary, WeakSet
 
 import sqlalchemy as sa
@@ -31,6 +31,7 @@ from .silence import (
     with_connect_limits,
     with_handshake_timeout,
 )
+from .write_probe import WriteProbe
 
 _TYPES: dict[str, sa.types.TypeEngine[Any]] = {
     "serial": sa.BigInteger().with_variant(sa.Integer(), Dialect.SQLITE.name.lower()),
@@ -221,13 +222,21 @@ class _OwnConnection(_Connection):
                     self._step.end()
                     self._step = None
 
-    def call(self, function: Callable[..., Any], args: Sequence[object], kwargs: dict[str, object]) -> Any:
+    def call(
+        self,
+        function: Callable[..., Any],
+        args: Sequence[object],
+        kwargs: dict[str, object],
+        probe: WriteProbe | None = None,
+    ) -> Any:
         name = function.__name__
         if isinstance(self._sessions.bind(), sa.Connection):
             raise InvalidConfiguration(
                 f"{name} must commit, but the session factory is bound to a connection",
                 hint=f"in a test that rolls back, call {name}.function(session, ...)",
             )
+        if probe is not None:
+            sa.event.listen(self._connection, "after_cursor_execute", partial(_show_statement, probe))
         step = self._step = StepSession(self._sessions, self._connection, name)
         result = function(step.given, *args, **kwargs)
         if self._sessions.is_async:
@@ -236,8 +245,15 @@ class _OwnConnection(_Connection):
         step.check_open()
         return result
 
+    def before_commit(self, action: Callable[[], None]) -> None:
+        cast("StepSession", self._step).before_commit(action)
+
     def discard(self) -> None:
         self._connection.invalidate()
+
+
+def _show_statement(probe: WriteProbe, _connection: object, cursor: Any, statement: str, *_: object) -> None:
+    probe.add(statement, cursor.rowcount)
 
 
 @contextmanager

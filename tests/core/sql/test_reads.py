@@ -1,0 +1,159 @@
+"""A retry repeats a transaction that has only read, and never one that has written, however it did that."""
+
+import asyncio
+
+import pytest
+import sqlalchemy as sa
+from core.sql.own_shop import QUICK, Shop, sell
+from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
+
+from coterie._core.sql.once import committing_once
+from coterie.testing import Cluster
+
+
+class Base(DeclarativeBase):
+    pass
+
+
+class Sale(Base):
+    __tablename__ = "sales"
+    what: Mapped[str] = mapped_column(primary_key=True)
+
+
+def count(session: Session, what: str) -> str:
+    return str(len(session.scalars(sa.select(Sale).filter_by(what=what)).all()))
+
+
+def count_with_a_lock(session: Session, what: str) -> str:
+    return str(len(session.scalars(sa.select(Sale).filter_by(what=what).with_for_update()).all()))
+
+
+def count_in_a_savepoint(session: Session, what: str) -> str:
+    with session.begin_nested():
+        return count(session, what)
+
+
+def count_by_updating(session: Session, what: str) -> str:
+    return str(session.execute(sa.update(Sale).filter_by(what=what).values(what=f"{what}!")).rowcount)
+
+
+def add_later(session: Session, what: str) -> str:
+    session.add(Sale(what=what))
+    return what
+
+
+def add_in_a_listener(session: Session, what: str) -> str:
+    sa.event.listen(session, "before_commit", lambda _: add_later(session, what))
+    return what
+
+
+def add_with_a_raw_cursor(session: Session, what: str) -> str:
+    count_with_a_lock(session, "old")
+    session.connection().connection.cursor().execute(f"INSERT INTO sales VALUES ('{what}')")
+    return what
+
+
+def add_with_a_raw_cursor_in_a_listener(session: Session, what: str) -> str:
+    sa.event.listen(session, "before_commit", lambda _: add_with_a_raw_cursor(session, what))
+    return what
+
+
+def add_in_a_query(session: Session, what: str) -> str:
+    query = {
+        "postgresql": "WITH added AS (INSERT INTO sales VALUES (:what) RETURNING 1) SELECT * FROM added",
+        "sqlite": "WITH new AS (SELECT :what) INSERT INTO sales SELECT * FROM new",
+        "mysql": "INSERT INTO sales SELECT :what",
+    }
+    session.execute(sa.text(query[session.get_bind().dialect.name]), {"what": what})
+    return what
+
+
+BLOCKING = (
+    "sqlite+pysqlite",
+    pytest.param("postgresql+psycopg", marks=pytest.mark.servers("postgres")),
+    pytest.param("mysql+pymysql", marks=pytest.mark.nightly),
+)
+READS = (count, count_with_a_lock, count_in_a_savepoint, count_by_updating)
+WRITES = (
+    sell,
+    add_later,
+    add_in_a_listener,
+    add_with_a_raw_cursor,
+    add_with_a_raw_cursor_in_a_listener,
+    add_in_a_query,
+)
+
+
+async def test_a_retry_sees_a_changed_row_and_repeats_no_write(urls) -> None:
+    shop = Shop(urls)
+    shop.sql("INSERT INTO sales VALUES ('old')")
+    calls = {each.__name__: shop.transaction(each) for each in (*READS, *WRITES)}
+    seen = {name: [] for name in calls}
+
+    @shop.app.task(retry=QUICK)
+    async def call_twice(name: str) -> None:
+        seen[name].append(await calls[name](name))
+        if len(seen[name]) == 1:
+            if name.startswith("count"):
+                await asyncio.to_thread(shop.sql, f"INSERT INTO sales VALUES ('{name}')")
+            raise OSError("not yet")
+
+    async with shop.running():
+        for name in calls:
+            await call_twice(name)
+    assert [seen[each.__name__] for each in READS] == [["0", "1"]] * len(READS)
+    assert [shop.sales.count(each.__name__) for each in WRITES] == [1] * len(WRITES)
+
+
+async def test_a_read_before_a_write_is_replayed(urls) -> None:
+    shop, seen = Shop(urls), []
+    read, write = shop.transaction(count), shop.transaction(sell)
+
+    @shop.app.task(retry=QUICK)
+    async def sell_the_first() -> None:
+        seen.append(await read("0"))
+        await write(seen[-1])
+        if len(seen) == 1:
+            raise OSError("not yet")
+
+    async with shop.running():
+        await sell_the_first()
+    assert (seen, shop.sales) == (["0", "0"], ["0"])
+
+
+@pytest.mark.parametrize("urls", BLOCKING, indirect=True)
+async def test_a_read_that_a_crash_has_left_in_the_journal_is_repeated_in_the_end(urls) -> None:
+    shop, has_read = Shop(urls), asyncio.Event()
+    read = shop.transaction(count)
+
+    @shop.app.task(retry=QUICK)
+    async def await_a_sale() -> None:
+        found = await read("tea"), await read("rum")
+        if not has_read.is_set():
+            has_read.set()
+            await asyncio.sleep(60)
+        assert found == ("1", "0")
+
+    async with Cluster(shop.app, nodes=1, lease_s=1) as cluster:
+        run = await await_a_sale.start()
+        await has_read.wait()
+        await cluster.kill(0)
+        shop.sql("INSERT INTO sales VALUES ('tea')")
+        await cluster.add()
+        await run.result()
+    await shop.dispose()
+
+
+@pytest.mark.parametrize("urls", BLOCKING, indirect=True)
+def test_code_without_a_journal_repeats_a_read_until_it_has_written(urls) -> None:
+    shop, seen = Shop(urls), []
+    read, write = shop.transaction(count), shop.transaction(sell)
+    for attempt in range(4):
+        with committing_once("key", "task/1"):
+            seen.append(read("tea"))
+            if attempt > 0:
+                write("tea")
+        if attempt == 0:
+            shop.sql("INSERT INTO sales VALUES ('tea')")
+    shop.engine.dispose()
+    assert (seen, shop.sales) == (["0", "1", "1", "1"], ["tea", "tea"])
