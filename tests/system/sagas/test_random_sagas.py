@@ -75,3 +75,9 @@ def test_a_cleanup_that_had_only_begun_before_the_fix_has_a_way_out() -> None:
     guarded = Part("sequence", parts=(Part("bug"), Part("function", "1")))
     cleanup = Part("function", "2", fault="deploy")
     assert simulated([Part("sequence", parts=(Part("finally", parts=(guarded, cleanup)),))]) == [""]
+
+
+def test_a_child_starts_over_if_its_bug_has_undone_a_step_before_it_was_cancelled() -> None:
+    booking = Part("finally", parts=(Part("transaction", "3", undo="transaction"), Part("function", "4")))
+    race = Part("first", parts=(Part("group", parts=(Part("bug"), booking)), Part("remote", "5")))
+    assert simulated([Part("sequence", parts=(Part("child", "6", (race,), pivot=True),))]) == [""]

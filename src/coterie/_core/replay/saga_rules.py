@@ -342,7 +342,10 @@ def fork_hint(run: RunRecord) -> str:
 
 def first_number(records: Records, positions: Collection[str]) -> float:
     """Return the lowest sequence number of these calls, or infinity if there are none."""
-    return min((read_detail(records[position].detail).number for position in positions), default=math.inf)
+    return min(
+        (read_detail(records[position].detail).number for position in positions if position in records),
+        default=math.inf,
+    )
 
 
 def _finished(records: Records) -> dict[str, StepDetail]:
