@@ -312,8 +312,8 @@ async def _start(broker: Broker, worker: _Worker) -> Node:
             hint="leave that to `celery worker --pool gevent` and `gunicorn --worker-class gevent`",
         )
     broker.attach_worker = worker.attach
-    config, has_explicit_retention = node_settings(broker.app, worker.options)
-    if not has_explicit_retention:
+    config = node_settings(broker.app, worker.options)
+    if config.keep_runs_s is None:
         worker.pool.keep_s = default_keep_s
     configure(config.log_level, config.log_format, config.name, own_process=True)
     left_out = queues_left_out(broker.app, config, worker.options)

@@ -2,7 +2,6 @@
 
 import dataclasses
 import os
-from typing import NamedTuple
 
 import msgspec
 
@@ -26,12 +25,7 @@ class WorkerOptions(msgspec.Struct, frozen=True):
     """Whether the worker runs tasks on its main thread, and so does nothing else meanwhile."""
 
 
-class NodeSettings(NamedTuple):
-    config: NodeConfig
-    has_explicit_retention: bool
-
-
-def node_settings(app: App, worker: WorkerOptions) -> NodeSettings:
+def node_settings(app: App, worker: WorkerOptions) -> NodeConfig:
     """Return the configuration of a worker's node."""
     config, settings = resolve({}, os.environ, app=app)
     unset = {each.option.name for each in settings if each.source == "default"}
@@ -44,7 +38,7 @@ def node_settings(app: App, worker: WorkerOptions) -> NodeSettings:
         config = dataclasses.replace(config, processes=min(config.worker_count, worker.concurrency))
     if "queues" in unset and (worker.queues or worker.excluded_queues):
         config = dataclasses.replace(config, queues=",".join(_selected_queues(app, worker)))
-    return NodeSettings(config, has_explicit_retention="keep_runs_s" not in unset)
+    return config
 
 
 def _selected_queues(app: App, worker: WorkerOptions) -> list[str]:

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 from virtual import FaultyCluster, deploy, entries, increment, until, virtual
 
-from coterie import App, Retry, Transaction
+from coterie import App, Node, NodeConfig, Retry, Transaction
 from coterie._core.runs.control import cancel
 from coterie._core.runs.watching import wait_until_settled
 from coterie.errors import InvalidArgument, InvalidConfiguration, KeyReused, NodeLost, NotFound, RemoteError
@@ -170,7 +170,7 @@ async def test_a_task_without_retention_leaves_nothing_unless_it_fails() -> None
 
     async with FaultyCluster(app) as cluster, cluster.caller(store=cluster.store):
         for _ in range(2):
-            run = await job.options(id="again").start(False)
+            run = await job.start(False)
             await asyncio.sleep(1)
         assert await counts.get("calls") == 2
         assert not [each.key for each in await entries(cluster.store, app) if "/run" in each.key]
@@ -297,3 +297,57 @@ async def test_a_run_of_an_unknown_task_can_be_cancelled() -> None:
         runs = other._definition.runs()
         await cancel(runs, run.path)
         assert (await asyncio.wait_for(wait_until_settled(runs, run.path), 20)).status == "cancelled"
+
+
+@virtual
+async def test_a_task_without_retention_keeps_a_chosen_id_but_no_values() -> None:
+    app, calls = App("jobs"), []
+
+    @app.task(keep_s=0)
+    async def job(text: str) -> str:
+        calls.append(text)
+        return text
+
+    async with FaultyCluster(app) as cluster, cluster.caller(store=cluster.store):
+        for _ in range(2):
+            await job.options(id="started").start("private")
+            assert await job.options(id="awaited").run("tea") == "tea"
+            await asyncio.sleep(120)
+        assert sorted(calls) == ["private", "tea"]
+        assert not any(b"private" in each.value for each in await entries(cluster.store, app))
+        with pytest.raises(InvalidArgument, match="has no result"):
+            await job.options(id="started").run("private")
+
+
+@pytest.mark.parametrize("keep_runs_s", [None, 7 * 86400])
+@virtual
+async def test_a_run_that_an_undeclared_error_has_failed_outlasts_the_others(keep_runs_s: int | None) -> None:
+    app = App("jobs")
+
+    @app.error
+    class Declined(Exception):
+        pass
+
+    @app.task(retry=Retry(attempts=1))
+    async def job(how: str) -> None:
+        if how != "done":
+            raise {"declined": Declined, "broken": OSError, "invalid": InvalidArgument}[how]("no")
+
+    node = Node(app, NodeConfig(engine="memory://", http="off", keep_runs_s=keep_runs_s))
+    await node.start()
+    store, granted = node.runtime.ports.store, {}
+    grant = store.grant
+
+    async def note_grant(ttl_s: float) -> int:
+        granted[lease := await grant(ttl_s)] = ttl_s / DAY_S
+        return lease
+
+    store.grant = note_grant
+    hows = ("done", "declined", "broken", "invalid")
+    for how in hows:
+        await job.options(id=how).start(how)
+    await asyncio.sleep(1)
+    days = {how: granted[(await store.get(f"jobs/run/job/{how}/")).lease] for how in hows}
+    await node.close()
+    longest = 188 if keep_runs_s is None else 7
+    assert days == pytest.approx({"done": 7, "declined": 7, "broken": longest, "invalid": longest}, abs=1)

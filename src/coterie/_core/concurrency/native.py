@@ -11,6 +11,7 @@ import selectors
 import sys
 import threading
 from collections.abc import Callable
+from contextvars import Context
 from typing import cast
 
 _POLL_S = 0.005
@@ -33,7 +34,7 @@ def start_thread(function: Callable[[], object], name: str) -> Callable[[], obje
     """Call `function` on a new daemon thread. Return a function that waits for its end."""
     if not is_under_gevent():
         thread = threading.Thread(target=function, name=name, daemon=True)
-        thread.start()
+        Context().run(thread.start)  # It belongs to no attempt.
         return thread.join
     ended = unpatched("_thread", "allocate_lock", _thread.allocate_lock)()
     ended.acquire()

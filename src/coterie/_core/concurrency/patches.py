@@ -9,6 +9,7 @@ import atexit
 import gc
 import logging
 import os
+import threading
 from collections.abc import Callable
 from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from contextvars import Context
@@ -16,10 +17,9 @@ from functools import cache, partial, wraps
 from typing import Any
 from weakref import WeakSet
 
-from ..ports.context import CURRENT
 from .forks import block_signals, close_in_child, reset_signals_in_child, unblock_signals
 from .synchronous.presence import disconnect_all, forget_all
-from .threads import ProgramThreads, executor_for, with_current_execution
+from .threads import ProgramThreads, call_of_thread, executor_for, started_by_attempt, with_current_execution
 
 _patched_loops: WeakSet[asyncio.AbstractEventLoop] = WeakSet()
 
@@ -33,7 +33,7 @@ def patch_thread_pool_submit() -> None:
     def submit_within[T](
         pool: ThreadPoolExecutor, fn: Callable[..., T], /, *args: object, **kwargs: object
     ) -> Future[T]:
-        call = CURRENT.get(None)
+        call = call_of_thread()
         if call is None or call.execution is None:
             return submit(pool, fn, *args, **kwargs)
 
@@ -41,6 +41,20 @@ def patch_thread_pool_submit() -> None:
         return call.bindings[ProgramThreads].track(Context().run(submit, pool, job))
 
     ThreadPoolExecutor.submit = submit_within  # type: ignore[method-assign, assignment]
+
+
+@cache
+def patch_thread_start() -> None:
+    """Patch `Thread.start`, so that a thread is part of the attempt that starts it, while that goes on."""
+    start = threading.Thread.start
+
+    @wraps(start)
+    def start_within(thread: threading.Thread) -> None:
+        if (run := started_by_attempt(thread.run)) is not None:
+            vars(thread)["run"] = run
+        start(thread)
+
+    threading.Thread.start = start_within  # type: ignore[method-assign, assignment]
 
 
 def patch_run_in_executor() -> None:

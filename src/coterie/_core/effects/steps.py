@@ -129,18 +129,21 @@ def begin_step(name: str, *arguments: object) -> Step:
     return RecordedStep(found, OperationId(name, digest_of(arguments) if arguments else b""))
 
 
-def begin_messages(name: str, identities: Iterable[object]) -> Step:
+def begin_messages(name: str, identities: Iterable[object], *, may_repeat: bool) -> Step:
     """Return the step that sends one or more messages in one commit, to be entered with `async with`.
 
     A message is identified by `name`, by its identity, and by how often the same message has been sent. A
     retry may omit messages and add new ones. The step has a `record` if all messages were sent before.
     Otherwise, send those that `unsent` returns.
+
+    Unless they `may_repeat`, as with an id, the step refuses messages that equal those of an earlier step.
     """
     if (execution := recording()) is None:
         return begin_step(name)
     # Messages that cannot be encoded have no digest, so only their position in the journal identifies them.
     digests = map(digest_of, identities)
-    return _Messages(execution, [OperationId(name, digest, is_optional=bool(digest)) for digest in digests])
+    operation_ids = [OperationId(name, digest, is_optional=bool(digest)) for digest in digests]
+    return _Messages(execution, operation_ids, may_repeat=may_repeat)
 
 
 def recording() -> Execution | None:
@@ -238,10 +241,13 @@ class RecordedStep(Step):
 class _Messages(RecordedStep):
     """A step that has a record for each of its messages."""
 
-    def __init__(self, execution: Execution, operation_ids: Sequence[OperationId]) -> None:
+    def __init__(
+        self, execution: Execution, operation_ids: Sequence[OperationId], *, may_repeat: bool
+    ) -> None:
         super().__init__(execution, operation_ids[0])
         self._operation_ids = operation_ids
         self._unsent: list[int] = []
+        self._unique = [] if may_repeat else [each for each in operation_ids if each.is_optional]
 
     async def __aenter__(self) -> Self:
         for index, operation_id in enumerate(self._operation_ids):
@@ -250,11 +256,23 @@ class _Messages(RecordedStep):
             await super().__aenter__()
             if self.record is None:
                 self._unsent.append(index)
+        if self._unsent and self._unique:
+            self._branch.in_step = False
+            for operation_id in self.unsent(self._operation_ids):
+                self.execution.messages.check_is_new(operation_id)
+            self._branch.in_step = True
         if self._unsent:
             # Any error is recorded as the result of this message.
             self.operation_id = self._operation_ids[self._unsent[0]]
             self.reopen()
         return self
+
+    async def __aexit__(
+        self, exc_type: type[BaseException] | None, exc: BaseException | None, tb: TracebackType | None
+    ) -> None:
+        if exc is None and self._unique:
+            self.execution.messages.add(self._unique)
+        await super().__aexit__(exc_type, exc, tb)
 
     def unsent[T](self, messages: Sequence[T]) -> Sequence[T]:
         return [messages[index] for index in self._unsent]

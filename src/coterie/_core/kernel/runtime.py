@@ -11,7 +11,7 @@ from typing import Any, ClassVar
 import msgspec
 
 from ..concurrency.background import Background
-from ..concurrency.patches import patch_run_in_executor, patch_thread_pool_submit
+from ..concurrency.patches import patch_run_in_executor, patch_thread_pool_submit, patch_thread_start
 from ..concurrency.synchronous import Presence
 from ..concurrency.thread_slots import ThreadSlots
 from ..concurrency.threads import SPARE_THREADS, ProgramThreads
@@ -182,6 +182,7 @@ class Runtime:
         """Open all blocks, so that the app's handles work. Call `close` afterwards, even if this raises."""
         patch_run_in_executor()
         patch_thread_pool_submit()
+        patch_thread_start()
         for block in self.blocks:
             self._stack.push_async_callback(block.close)
             await block.open()

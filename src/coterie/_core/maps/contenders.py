@@ -22,7 +22,7 @@ from ..ports.store import Commit, Entry, Store
 from ..storage.contention import Attempts, Overtaken
 from .batches import read_many
 from .draft import Draft
-from .fencing import mark_not_applied
+from .fencing import enclosing_leases, mark_not_applied
 from .groups import MemberDraft
 from .hot_keys import HotKeyQueues, QueuedAttempt, RetryState, changed
 
@@ -52,6 +52,13 @@ class Contender:
 
         Return None after too many attempts.
         """
+        draft = await self._next_draft()
+        if draft is not None and (leases := enclosing_leases(self._store)):
+            draft.require_own_commit()
+            draft.fences += leases
+        return draft
+
+    async def _next_draft(self) -> Draft | None:
         queues = self._queues
         last = self._last
         step = self.step

@@ -122,10 +122,11 @@ class Draft:
 
     async def prepare(self) -> None:
         """Run the work that was deferred since the last call. Call this after drafting the writes."""
-        deferred, self._deferred = self._deferred, {}
-        for chores in deferred.values():
-            for chore in chores:
-                await chore(self)
+        while self._deferred:  # A chore may defer another.
+            deferred, self._deferred = self._deferred, {}
+            for chores in deferred.values():
+                for chore in chores:
+                    await chore(self)
 
     def versions(self) -> dict[str, int]:
         """Return the version of each entry that this draft has read from the Store."""

@@ -6,6 +6,7 @@ from typing import Protocol
 import msgspec
 
 from ..cluster.leases import QUEUE_FENCE
+from ..concurrency.threads import OCCUPIED
 from ..errors import Conflict, Fenced, Outcome, Unavailable
 from ..ports.context import acting
 from ..ports.store import Check, Commit, Fence, Store, version_of
@@ -42,6 +43,11 @@ class _CombinedLeases(msgspec.Struct, frozen=True):
 
     _checks: tuple[Check, ...]
     fences: tuple[Fence, ...]
+
+
+def enclosing_leases(store: Store) -> list[HeldLease]:
+    """Return the leases of the locks whose `with` blocks the current code is in. They fence its writes."""
+    return [lease for occupants in OCCUPIED.get() if (lease := occupants.fence(store)) is not None]
 
 
 def all_of(leases: Sequence[Fencing]) -> Fencing | None:

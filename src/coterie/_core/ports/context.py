@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Coroutine, Generator, Mapping
 from contextlib import contextmanager
 from contextvars import Context, ContextVar, Token, copy_context
 from functools import lru_cache
-from typing import Any, Protocol
+from typing import Any, Protocol, runtime_checkable
 
 import msgspec
 
@@ -166,6 +166,16 @@ class Scope(Protocol):
 
     def forked(self, task: asyncio.Future[Any]) -> None:
         """Record that the code in this scope has created the asyncio task `task`."""
+        ...
+
+
+@runtime_checkable
+class Attempt(Protocol):
+    """What `Scope.scope` returns for code that may run again."""
+
+    @property
+    def is_going_on(self) -> bool:
+        """Whether the code, or a job that it has submitted to a pool of threads, is still running."""
         ...
 
 

@@ -16,10 +16,12 @@ from ..effects.error_registry import ErrorRegistry
 from ..errors import Conflict, CorruptData, Fenced, LeaseLost, NotFound, TimedOut
 from ..kernel.operations import Operations
 from ..kernel.runtime import Runtime
+from ..kernel.settings.config import NodeConfig
 from ..maps.draft import Draft
 from ..ports import Entropy, Store
 from ..ports.context import CURRENT, Principal, principal_in
 from ..ports.store import ABSENT, Check, Commit, Put
+from ..ranges import DAY_S
 from ..storage.contention import Attempts
 from ..storage.retention import Retention
 from .causes import Cause
@@ -51,6 +53,11 @@ class StillEnding(Conflict):
     """A run cannot be started again yet, because its last owner is still stopping it or cleaning up."""
 
 
+def kept_s(config: NodeConfig) -> float:
+    """Return how long finished runs are kept. `expiry.py` has the exceptions."""
+    return config.keep_runs_s or 7 * DAY_S
+
+
 class Runs:
     """Reads and stores the records of an app's runs, and holds what the operations on them share."""
 
@@ -70,7 +77,7 @@ class Runs:
         self.worker: LocalWorker | None = None
         self.outboxes: list[StartOutbox] = []
         """One outbox for each of the application's SQL databases."""
-        self.retention: Retention = Retention(self.store, runtime.config.keep_runs_s)
+        self.retention: Retention = Retention(self.store, kept_s(runtime.config))
         self.other_retentions: dict[float, Retention] = {}
         """The leases for finished runs that have their own `keep_s`, by that value."""
         self.watches: int = 0

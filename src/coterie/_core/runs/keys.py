@@ -19,6 +19,8 @@ class RunKeys:
         self.unwatched: str = f"{app}/runs/"
         self.batches: str = f"{self.unwatched}batch/"
         self.stalled: str = f"{self.unwatched}stalled/"
+        self.sent: str = f"{self.unwatched}sent/"
+        """The receipts for the outbox's messages that their senders may repeat."""
         self.backlog_sample: str = f"{self.unwatched}backlog-sample"
 
     def record(self, path: str) -> str:

@@ -65,6 +65,16 @@ class Start(msgspec.Struct, frozen=True):
     """See `RunRequest.given_key`."""
     supersedes: Parent | None = None
     """A run with this id and this parent is replaced, if it has ended."""
+    has_generated_id: bool = False
+    """Whether nobody will send the id again, although the same outbox row may be applied twice."""
+
+    @property
+    def identity(self) -> tuple[object, ...]:
+        """The values by which a retry of the starter recognizes a start that it has already made."""
+        options, message = self.options, self.message
+        signal = message and (message.name, message.digest, message.id)
+        chosen = msgspec.structs.asdict(options) | {"queue": options.queue and options.queue.name}
+        return chosen, self.digest, signal
 
     @property
     def path(self) -> str:
@@ -265,6 +275,9 @@ def new_record(
     workflow = start.workflow
     options = start.options
     keep_s = workflow.keep_s
+    keeps_id = keep_s == 0 and not (
+        start.is_unique or options.unique or options.debounce_s or start.has_generated_id
+    )
     if keep_s is not None and start.awaited:
         keep_s = max(keep_s, _MIN_AWAITED_KEEP_S)
     salt = now
@@ -289,6 +302,7 @@ def new_record(
         deadline=deadline,
         expires=expires,
         has_remote_parent=start.has_remote_parent,
+        keeps_id=keeps_id,
     )
     queue = ""
     if options.queue is not None:

@@ -15,7 +15,7 @@ from ..errors import NotFound
 from ..kernel.authorization import Authorize
 from ..kernel.runtime import Runtime
 from ..maps.draft import Draft
-from ..maps.staged import Destinations, Serialized
+from ..maps.staged import Destinations, Serialized, Staged
 from ..ports import Entropy
 from ..ports.clock import Clock
 from ..ports.context import CURRENT, Call, Carrier, Metadata
@@ -56,6 +56,8 @@ class _Start(msgspec.Struct, frozen=True, tag="start"):
     unique: bool = False
     debounce_s: float = 0.0
     longest_s: float = math.inf
+    is_generated: bool = False
+    """Whether nobody will send the id again."""
 
 
 class _Signal(msgspec.Struct, frozen=True, tag="signal"):
@@ -65,6 +67,8 @@ class _Signal(msgspec.Struct, frozen=True, tag="signal"):
 
 class _Message(msgspec.Struct, frozen=True, tag="message"):
     payload: bytes
+    id: str = ""
+    """Identifies a message that its sender may send again. See `resends.py`."""
 
 
 class _RowBody(msgspec.Struct, frozen=True):
@@ -121,7 +125,7 @@ def of_start(hook: PayloadHook, start: Start) -> OutboxRow:
     content = _Start(
         start.arguments, start.message, start.id, at, "" if options.queue is None else options.queue.name,
         options.key, options.priority, options.attributes, options.timeout_s, expires, options.unique,
-        options.debounce_s, options.longest_s,
+        options.debounce_s, options.longest_s, start.is_unique,
     )  # fmt: skip
     return _row(hook, start.workflow.name, content, start.path, f"start {start.path}")
 
@@ -137,11 +141,11 @@ def of_signal(run: Handle[Any], message: SignalMessage) -> OutboxRow:
     )
 
 
-def of_message(hook: PayloadHook, message: Serialized) -> OutboxRow:
+def of_message(hook: PayloadHook, message: Serialized, id_: str) -> OutboxRow:
     """Return the row that sends a `Staged` message."""
     address = message.destination.address
     lane = message.key and f"{address} {message.key}"
-    return _row(hook, address, _Message(message.payload), lane, f"send to {address}")
+    return _row(hook, address, _Message(message.payload, id_), lane, f"send to {address}")
 
 
 def _row(hook: PayloadHook, name: str, content: object, ordered_by: str, subject: str) -> OutboxRow:
@@ -191,7 +195,7 @@ def stage(runtime: Runtime, draft: Draft, body: bytes) -> str:
             destination = runtime.app.state(Destinations).get(envelope.name)
             if destination is None:
                 raise NotFound(f"this version of the program declares no {envelope.name}")
-            destination.restore(content.payload).stage(draft)
+            _stage_message(runtime, draft, destination.restore(content.payload), content.id)
             return ""
         workflow = runtime.app.declared(Workflow).get(envelope.name)
         if workflow is None:
@@ -211,6 +215,21 @@ async def apply_row(runtime: Runtime, body: bytes) -> None:
     await runtime.bindings[Runs].commit(draft, PLAIN)
 
 
+def _stage_message(runtime: Runtime, draft: Draft, message: Staged, id_: str) -> None:
+    if not id_:
+        message.stage(draft)
+        return
+
+    async def stage_once(draft: Draft) -> None:
+        runs = runtime.bindings[Runs]
+        receipt = runs.keys.sent + id_
+        if await draft.read(receipt) is None:
+            await draft.retain(receipt, b"", runs.retention)
+            message.stage(draft)
+
+    defer_as_caller(draft, stage_once)
+
+
 def _stage_start(draft: Draft, workflow: DeclaredWorkflow[..., Any], start: _Start) -> Handle[Any]:
     queue = workflow.runs().queues.get(start.queue)
     if queue is None and start.queue:
@@ -219,8 +238,10 @@ def _stage_start(draft: Draft, workflow: DeclaredWorkflow[..., Any], start: _Sta
     arguments = chosen.pop("arguments")
     workflow.check(arguments)
     message = chosen.pop("message")
+    is_generated = chosen.pop("is_generated")
     given = asdict(workflow.arguments.decode(arguments))
     run = workflow.to_start((), given, RunOptions(**chosen), message, start.id)
-    run = replace(run, arguments=arguments)  # Decoding drops the searchable arguments of a Celery task.
+    # Decoding drops the searchable arguments of a Celery task.
+    run = replace(run, arguments=arguments, has_generated_id=is_generated)
     defer_as_caller(draft, partial(draft_start, workflow.runs(), start=run))
     return Handle(workflow, start.id)

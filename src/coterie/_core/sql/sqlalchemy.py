@@ -49,6 +49,7 @@ _OPTIONS: dict[str, Any] = {
 _AUTOCOMMITTED = ("DELETE", "UPDATE")
 """Statements that run in autocommit mode. A node that froze before `COMMIT` would hold on to their locks."""
 _AFTER_COMMIT = "coterie_after_commit"
+_HAS_COMMITTED = "coterie_has_committed"
 _text = lru_cache(maxsize=64)(sa.text)
 _ENGINES: WeakSet[sa.Engine] = WeakSet()
 _WITH_CONNECT_TIMEOUT = {"aiomysql", "mysqldb", "psycopg", "psycopg2", "pymysql"}
@@ -368,6 +369,7 @@ class Alchemy(Connector):
             return _Connection(step.connection)
         self._check_same_database(session.get_bind().engine)
         if _AFTER_COMMIT not in session.info:
+            sa.event.listen(session, "after_commit", _note_commit)
             sa.event.listen(session, "after_transaction_end", _after_end)
         session.info.setdefault(_AFTER_COMMIT, set()).add(after_commit)
         return _Connection(session.connection())
@@ -408,11 +410,19 @@ class Alchemy(Connector):
         return on_callers_loop(partial(asyncio_extension().AsyncSession().run_sync, lambda _: work()))
 
 
+def _note_commit(session: Session) -> None:
+    session.info[_HAS_COMMITTED] = not session.in_nested_transaction()
+
+
 def _after_end(session: Session, transaction: SessionTransaction) -> None:
-    """Run a session's callbacks after its outermost transaction.
+    """Run a session's callbacks if its outermost transaction has committed.
 
     The connection is back in the pool by now.
     """
+    if transaction.parent is not None:
+        return
     callbacks = session.info[_AFTER_COMMIT]
-    while transaction.parent is None and callbacks:
+    if not session.info.pop(_HAS_COMMITTED, False):
+        callbacks.clear()
+    while callbacks:
         callbacks.pop()(None)

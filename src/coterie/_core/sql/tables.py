@@ -39,6 +39,7 @@ from .direct_starts import DirectStarts, Insertion, can_insert
 from .outbox import OutboxRow, checked_start, of_message, of_signal, of_start
 from .relay import CHANNEL
 from .relay_duty import RelayDuty
+from .resends import Resends
 from .steps import SqlStep
 
 type _Joinable = Connection | scoped_session[Any]
@@ -108,8 +109,9 @@ class BaseTables:
         self, session: object, run: object, args: tuple[object, ...], kwargs: dict[str, object]
     ) -> Handle[Any]:
         template = self._template_of(run)
-        start = checked_start(self._app.authorizer._enforce, template, args, kwargs)
-        self._insert_starts(session, [start])
+        resends = Resends()
+        start = _identified(checked_start(self._app.authorizer._enforce, template, args, kwargs), resends)
+        self._insert_starts(session, [start], resends)
         if start.options.debounce_s:
             return DebouncedHandle(template.workflow, start.id)
         return Handle(template.workflow, start.id)
@@ -117,7 +119,7 @@ class BaseTables:
     def _start_with_new_id(self, session: object, run: object, *args: object) -> None:
         """Like `start`, for an id that the caller has just generated, and that needs no deduplication."""
         start = checked_start(self._app.authorizer._enforce, self._template_of(run), args, {})
-        self._insert_starts(session, [replace(start, is_unique=True)])
+        self._insert_starts(session, [replace(start, is_unique=True)], Resends())
 
     def _start_many(self, session: object, run: object, many: Iterable[object]) -> list[Handle[Any]]:
         template = self._template_of(run)
@@ -127,15 +129,18 @@ class BaseTables:
                 hint="to choose ids, call start",
             )
         starts = []
+        resends = Resends()
         for args in many:  # Check all of them first, so that an error leaves no rows behind.
             if not isinstance(args, tuple):
                 raise InvalidArgument(
                     f"start_many requires a tuple of arguments for each run, got {args!r:.60}",
                     hint="write [(user.id,) for user in users]",
                 )
-            starts.append(checked_start(self._app.authorizer._enforce, template, args, {}))
+            starts.append(
+                _identified(checked_start(self._app.authorizer._enforce, template, args, {}), resends)
+            )
         for first in range(0, len(starts), _ROWS_PER_STATEMENT):
-            self._insert_starts(session, starts[first : first + _ROWS_PER_STATEMENT])
+            self._insert_starts(session, starts[first : first + _ROWS_PER_STATEMENT], resends)
         return [Handle(template.workflow, start.id) for start in starts]
 
     def _template_of(self, run: object) -> AnyTemplate:
@@ -157,15 +162,15 @@ class BaseTables:
         if workflow.presence is not self._app._presence:
             raise InvalidArgument(f"{workflow!r} is not declared by the app {self._app.name!r}")
 
-    def _insert_starts(self, session: object, starts: Sequence[Start]) -> None:
+    def _insert_starts(self, session: object, starts: Sequence[Start], resends: Resends) -> None:
         if all(can_insert(start) for start in starts) and self._insert_runs(session, starts):
             return
         rows = [of_start(self._app._payload_hook, start) for start in starts]
         if all(start.is_simple for start in starts):
-            self._insert(session, rows)
+            self._insert(session, rows, resends)
             return
         for row in rows:  # Together they may exceed the size limit of a statement.
-            self._insert(session, [row])
+            self._insert(session, [row], resends)
 
     def _insert_runs(self, session: object, starts: Sequence[Start]) -> bool:
         """Insert runs into the engine's own table. Return False if this database is not the engine."""
@@ -188,22 +193,36 @@ class BaseTables:
     def _signal[A](self, session: object, run: AnyHandle, signal: Signal[A], value: A, id_: str) -> None:
         handle: Handle[Any] = unwrapped(run)
         self._check_declared(handle._workflow)
-        self._insert(session, [of_signal(handle, message_of(signal, value, id_))])
+        message = message_of(signal, value, id_)
+        resends = Resends()
+        message = replace(
+            message, id=id_ or resends.id_of(f"signal {signal.name} to {handle.path}", message.digest)
+        )
+        self._insert(session, [of_signal(handle, message)], resends)
 
     def _add(self, session: object, message: Staged) -> None:
         serialized = message.serialize(self._app.authorizer._enforce)
         if self._app.state(Destinations).get(serialized.destination.address) is not serialized.destination:
             raise InvalidArgument(f"{serialized.destination!r} is not declared by the app {self._app.name!r}")
-        self._insert(session, [of_message(self._app._payload_hook, serialized)])
+        resends = Resends()
+        id_ = resends.id_of(f"send to {serialized.destination.address}", serialized.payload)
+        self._insert(session, [of_message(self._app._payload_hook, serialized, id_)], resends)
 
-    def _insert(self, session: object, rows: Sequence[OutboxRow]) -> None:
+    def _insert(self, session: object, rows: Sequence[OutboxRow], resends: Resends) -> None:
         values = ", ".join(_ROW.format(number) for number in range(len(rows)))
         parameters = {}
         for number, row in enumerate(rows):
             for column, value in row._asdict().items():
                 parameters[f"{column}_{number}_"] = value
+
+        def note_and_notify(sql: Sql | None) -> None:
+            resends.note_commit()
+            self._notify_relay(sql)
+
         with self._connector.needing_tables():
-            sql = self._connector.joined(session, self._notify_relay)
+            sql = self._connector.joined(
+                session, note_and_notify if resends.are_possible else self._notify_relay
+            )
             sql.execute(_INSERT + values, source=self._source, **parameters)
 
     def _notify_relay(self, sql: Sql | None) -> None:
@@ -228,6 +247,19 @@ class BaseTables:
                 sql.execute(_NOTIFY, channel=channel, text=text)
         except Exception as error:  # noqa: BLE001 - the caller has committed, and the nodes also poll
             _log.info("the nodes could not be notified: %s", error)
+
+
+def _identified(start: Start, resends: Resends) -> Start:
+    """Give a start, and the signal that it sends, the ids that they would have in any other attempt."""
+    if not resends.are_possible or start.options.debounce_s:
+        return start
+    name = f"start {start.workflow.name}"
+    if start.is_unique:
+        id_ = resends.id_of(name, start.identity)
+        return replace(start, id=id_, is_unique=False)
+    if start.message is None or start.message.id:
+        return start
+    return replace(start, message=replace(start.message, id=resends.id_of(name, start.identity)))
 
 
 class _Declaring[S](Protocol):

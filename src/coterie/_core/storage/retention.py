@@ -23,7 +23,7 @@ class Retention:
     def __init__(self, store: Store, seconds: float) -> None:
         self._store = store
         self._share_s = max(seconds / _SHARES, store.guarantees.min_lease_s)
-        self._seconds = seconds
+        self.seconds: float = seconds
         self._time = asyncio.get_running_loop().time
         self._granting = asyncio.Lock()
         self._lease = 0
@@ -36,7 +36,7 @@ class Retention:
             stale = self._lease
             async with self._granting:
                 if self._lease == stale:
-                    self._lease = await self._store.grant(self._seconds + self._share_s)
+                    self._lease = await self._store.grant(self.seconds + self._share_s)
                     self._until = self._time() + self._share_s
                     self._uses = 0
         return lease

@@ -12,7 +12,7 @@ from ..ports.store import Entry
 from ..ports.usage import Usage
 from ..processes import WorkerProgram, Workers
 from ..replay.definition import Definitions
-from ..runs.client import Runs
+from ..runs.client import Runs, kept_s
 from ..runs.filters import Filter
 from ..runs.keys import RunKeys
 from ..runs.queues import OwnDeclarations
@@ -56,7 +56,7 @@ class WorkflowBlock(Block):
     @classmethod
     def retention_s(cls, app: str, config: NodeConfig, entry: Entry) -> float:
         if entry.key.startswith(RunKeys(app).all):
-            return config.keep_runs_s
+            return kept_s(config)
         return 0.0
 
     async def open(self) -> None:

@@ -180,15 +180,22 @@ class Publisher:
                 records, size_of, MAX_APPEND_BYTES // 2, items_per_commit(self._store, reserve=EXECUTION_KEYS)
             )
         await _write_in_order(
-            self._publish(part, "", 0.0, list(islice(known_as, len(part)))) for part in parts
+            self._publish(part, "", 0.0, list(islice(known_as, len(part))), is_bulk=True) for part in parts
         )
 
     async def _publish(
-        self, records: Sequence[Record], id_: str, after_s: float, known_as: Iterable[object]
+        self,
+        records: Sequence[Record],
+        id_: str,
+        after_s: float,
+        known_as: Iterable[object],
+        *,
+        is_bulk: bool = False,
     ) -> None:
         topic = self._topic
+        may_repeat = is_bulk or bool(id_)
         identities = (id_ or (each, after_s) for each in known_as)
-        async with begin_messages(f"publish {topic.name}", identities) as step:
+        async with begin_messages(f"publish {topic.name}", identities, may_repeat=may_repeat) as step:
             records = step.unsent(records)
             if not records:
                 return

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 from ...errors import NotRunning
 from ...ports.context import CURRENT
 from ..background import cancel_and_wait
-from ..threads import ProgramThreads
+from ..threads import OCCUPIED, Occupants, ProgramThreads
 from .presence import Presence, attached
 
 _END: Any = sentinel("_END")
@@ -164,12 +164,12 @@ def leave_block(manager: object) -> AbstractAsyncContextManager[Any] | None:
 @asynccontextmanager
 async def _holding[T](presence: Presence, manager: AbstractAsyncContextManager[T]) -> AsyncGenerator[T]:
     loop = asyncio.get_running_loop()
-    entered: asyncio.Future[T] = loop.create_future()
+    entered: asyncio.Future[tuple[T, tuple[Occupants, ...]]] = loop.create_future()
     has_left = asyncio.Event()
 
     async def stay_inside(value: T) -> None:
         if not entered.done():  # The caller may have been cancelled.
-            entered.set_result(value)
+            entered.set_result((value, OCCUPIED.get()))
         await has_left.wait()
 
     async def hold() -> None:
@@ -179,7 +179,9 @@ async def _holding[T](presence: Presence, manager: AbstractAsyncContextManager[T
     try:
         async with asyncio.TaskGroup() as group:
             group.create_task(forward(presence, hold))
-            yield await entered
+            value, occupied = await entered
+            with OCCUPIED.set(occupied):
+                yield value
             has_left.set()
     except BaseExceptionGroup as errors:
         error = errors.exceptions[0]

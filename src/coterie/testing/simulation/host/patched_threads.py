@@ -14,7 +14,7 @@ from types import ModuleType
 from typing import NoReturn
 
 from coterie._core.concurrency import threads as pools
-from coterie._core.concurrency.patches import patch_thread_pool_submit
+from coterie._core.concurrency.patches import patch_thread_pool_submit, patch_thread_start
 from coterie._core.concurrency.synchronous import forwarding, presence
 from coterie.errors import NotRunning
 
@@ -56,7 +56,8 @@ def _refuse_to_connect(*_: object) -> NoReturn:
 
 def patch(patches: Patches) -> None:
     """Make new threads run one at a time, and adapt the libraries whose threads would break determinism."""
-    patch_thread_pool_submit()  # Now, or closing the patches would undo it.
+    patch_thread_pool_submit()  # Now, or closing the patches would undo these two.
+    patch_thread_start()
     patches.simulate(threading.Thread, {"start": _start, "join": _join})
     patches.simulate(_thread, dict.fromkeys(("start_new_thread", "start_joinable_thread"), _RAW))
     patches.simulate(ThreadPoolExecutor, {"submit": _submit})
