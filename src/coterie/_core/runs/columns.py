@@ -80,7 +80,7 @@ def columns_of(app: str, run: RunRecord) -> RunColumns:
 
 def _add_place_in_queue(columns: RunColumns, run: RunRecord) -> None:
     columns.queue_key = quoted(run.routing.key)
-    columns.has_slot = run.ownership.has_slot
+    columns.has_slot = run.ownership.has_slot or run.holds_key
     if run.ownership.lender:
         columns.lender = RunKeys(columns.app).record(run.ownership.lender)
     if run.status is Status.QUEUED:

@@ -1,7 +1,7 @@
 """Queues, declared with `app.queue`, put cluster-wide limits on how many runs are active."""
 
 from collections.abc import Iterator, Mapping
-from typing import Any
+from typing import Any, Literal
 
 from ..errors import InvalidConfiguration
 from ..kernel.declarations import Declarations, checked_name
@@ -20,8 +20,8 @@ class Queue:
     """Limits runs: `concurrency` in total, `per_key` for each key, `per_node`, and `per_s` starts a second.
 
     A run holds its slot until it ends or is parked, even while it sleeps or if its node dies. A task frees
-    its slot during the backoff before a retry. A run that waits for another run in the same queue lends that
-    run its slot. See `app.queue`.
+    its slot during the backoff before a retry, but with `per_key=1` no later run of its key overtakes it. A
+    run that waits for another run in the same queue lends that run its slot. See `app.queue`.
     """
 
     def __init__(
@@ -50,8 +50,6 @@ class Queue:
         """The declared limit on active runs with the same key."""
         self.per_node: int | None = per_node
         """The declared limit on active runs on one node."""
-        self._is_ordered: bool = False
-        """Whether a task keeps its slot during a backoff, so that later runs cannot overtake it."""
         self.rate: Rate | None = None
         """The declared limit on starts, from `per_s`."""
         if per_s is not None:
@@ -62,6 +60,13 @@ class Queue:
         """Whether the queue has a limit that spans nodes, so that their claims have to take turns."""
         return self.concurrency is not None or self.per_key is not None or self.rate is not None
 
+    @property
+    def _kept_in_backoff(self) -> Literal["nothing", "key", "slot"]:
+        """What a task keeps until its retry. Only a limit across keys gives it a reason to free its slot."""
+        if self.per_key != 1:
+            return "nothing"
+        return "slot" if self.concurrency is None and self.rate is None else "key"
+
     def __repr__(self) -> str:
         return f"<queue {self.name}>"
 
@@ -69,7 +74,6 @@ class Queue:
 TICKS = Queue("schedules", per_key=1)
 """The queue for scheduled functions whose ticks must not overlap. A run's key is its schedule."""
 TICKS.name = ".schedules"  # No app can declare this name.
-TICKS._is_ordered = True
 
 
 class OwnDeclarations(dict[str, Any]):

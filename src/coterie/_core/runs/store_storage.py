@@ -12,6 +12,7 @@ A run may have further index entries. All are written and deleted in the same co
     timer/timeout/<time>/<run>                the run times out at that time
     by/<name>/<value>/<run>                   the run has this attribute
     slot/<queue>/<key>/<run>                  the run holds a slot; `/<lender>` follows if it is borrowed
+    held/<queue>/<key>/<time>/<run>           the run holds only its key, until its retry at that time
     tally/<batch>/<first>/<inputs>/<failed>   the run is a chunk of a batch, and has ended
 """
 
@@ -19,10 +20,12 @@ import asyncio
 import logging
 from collections import Counter, defaultdict
 from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
+from contextlib import suppress
 from operator import attrgetter
 
 from ..cluster.clock import ClusterClock
 from ..cluster.timers import timer_key
+from ..errors import Conflict
 from ..ports.fingerprints import MAX_FINGERPRINTS, fingerprint_of
 from ..ports.run_table import ErrorGroup, Tally, is_run_key
 from ..ports.store import ABSENT, Check, Commit, Entry, Put, Store
@@ -38,7 +41,8 @@ from .storage import FIRST_PAGE, PAGE, Assignment, Counts, Front, Slot, Successe
 
 _log = logging.getLogger("coterie.workflows")
 
-_INDEXES = frozenset({*Status, "ready", "own", "timer", "by", "slot", "tally"})
+_INDEXES = frozenset({*Status, "ready", "own", "timer", "by", "slot", "held", "tally"})
+_OVERDUE_S = 5.0
 _MAX_SINGLE_READS = 10_000
 """For more runs than this, scanning all records is faster than reading each by its key."""
 
@@ -154,6 +158,9 @@ class StoreStorage:
             indexes.append(f"{self._owned}{run.ownership.owner}/{path}")
         if run.ownership.has_slot:
             indexes.append(self._slot(run, path))
+        if run.holds_key:
+            held = f"{self._root}held/{run.routing.queue}/{quoted(run.routing.key)}/"
+            indexes.append(timer_key(held, run.wait.wake_at, path))
         if run.times_out_at:
             indexes.append(timer_key(f"{self._timers}timeout/", min(run.times_out_at, LATEST - 1), path))
         for name, value in run.request.attributes.items():
@@ -261,6 +268,26 @@ class StoreStorage:
             key, workflow, id_, *lender = entry.key.removeprefix(prefix).split("/")
             slots[f"{workflow}/{id_}"] = Slot(key, "/".join(lender))
         return slots
+
+    async def held_keys(self, queue: str, now: float) -> set[str]:
+        """Return the quoted keys that retrying tasks hold. Read them between the slots and the ready runs."""
+        prefix = f"{self._root}held/{queue}/"
+        keys = set()
+        for entry in await read_all(self._store, prefix):
+            [holder] = _timed_runs([entry])
+            if holder.time > now - _OVERDUE_S or await self._is_current(entry, holder.path):
+                keys.add(first_segment(entry.key, prefix))
+        return keys
+
+    async def _is_current(self, index: Entry, path: str) -> bool:
+        """Delete an entry that its run no longer has. A node of release 0.5 leaves that kind behind."""
+        record = await self._store.get(self._keys.record(path))
+        runs = [] if record is None else decode_readable({record.key: record.value})
+        if any(index.key in self.indexes(run) for run in runs):
+            return True
+        with suppress(Conflict):
+            await self._store.commit(Commit(deletes=(index.key,), checks=(Check(index.key, index.version),)))
+        return False
 
     async def count_slots(self, queue: str) -> int:
         return len(await self.slots(queue))

@@ -3,7 +3,8 @@
 A run holds a slot from the moment a node claims it until it ends, is parked or, for a task, backs off. The
 slot is a Store entry that changes in the same commit as the run's record, so a crash cannot leak a slot. If
 the queue has limits, a claim also replaces the queue's own entry. That serializes the claims, so each node
-counts all the slots that other nodes have granted.
+counts all the slots that other nodes have granted. With `per_key=1`, a task keeps its key while it backs off,
+and is then queued before the other runs of that key.
 
 The highest priority goes first. Within a priority the keys are served round-robin, and each key's earliest
 run goes first. The index is sorted by key, so a single seek skips all runs of a key that is at its limit,
@@ -31,7 +32,7 @@ from ..runs.queues import Queue
 from ..runs.ready_queues import rank_of
 from ..runs.state import RunRecord, StoredRun
 from ..runs.storage import Slot
-from ..runs.store_storage import after_all_under, first_segment
+from ..runs.store_storage import StoreStorage, after_all_under, first_segment
 from ..storage.names import quoted
 
 
@@ -126,6 +127,8 @@ class Slots:
         for slot in slots.values():
             if slot.lender not in slots or slots[slot.lender].key != slot.key:
                 self._running[slot.key] += 1
+        if self._queue._kept_in_backoff == "key" and isinstance(self._storage, StoreStorage):
+            self._running.update(await self._storage.held_keys(self._queue.name, now))
         return slots
 
     def _is_full(self, key: str) -> bool:

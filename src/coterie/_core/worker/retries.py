@@ -104,13 +104,11 @@ async def _store_backoff(
     until = await owned.runs.clock.after(verdict.pause_s)
     next_attempt = owned.writer.run.progress.generation + verdict.tries.failures + 1
     queue = owned.runs.queues.get(owned.writer.run.routing.queue)
-    keeps_slot = queue is not None and queue._is_ordered
+    keeps = "nothing" if queue is None else queue._kept_in_backoff
 
     def wait(run: RunRecord) -> RunRecord:
         for attempt in history:
             run = transitions.with_failed_attempt(run, attempt)
-        return transitions.back_off(
-            run, until=until, next_attempt=next_attempt, error=error, keeps_slot=keeps_slot
-        )
+        return transitions.back_off(run, until=until, next_attempt=next_attempt, error=error, keeps=keeps)
 
     await owned.writer.apply(wait)

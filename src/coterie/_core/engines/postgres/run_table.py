@@ -68,7 +68,9 @@ _OWNED = """
 SELECT key, note, error_type IS NOT NULL FROM coterie.run_rows WHERE app = $1 AND owner = $2 ORDER BY key
 """
 _SLOTS = "SELECT key, queue_key, lender FROM coterie.run_rows WHERE app = $1 AND queue = $2 AND has_slot"
-_COUNT_SLOTS = "SELECT count(*) FROM coterie.run_rows WHERE app = $1 AND queue = $2 AND has_slot"
+_COUNT_SLOTS = """
+SELECT count(*) FROM coterie.run_rows WHERE app = $1 AND queue = $2 AND has_slot AND status <> 'retrying'
+"""
 _TALLY = """
 SELECT coalesce(sum(inputs), 0), coalesce(sum(failed_inputs), 0) FROM coterie.run_rows
 WHERE app = $1 AND batch = $2
