@@ -8,6 +8,7 @@ clients resend their messages to a new one.
 import asyncio
 import copy
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Any, NoReturn
 
 from msgspec.structs import replace
@@ -20,6 +21,7 @@ from coterie._core.effects.pages import EFFECT
 from coterie._core.ports.context import CURRENT, Call, Metadata
 from coterie._core.ports.store import ABSENT, Entry, Put, version_of
 from coterie._core.ports.wire import Failure
+from coterie._core.telemetry.secrets import conceal_inputs
 from coterie._core.telemetry.tracing import resumed_span
 from coterie.errors import (
     CallCycle,
@@ -136,6 +138,7 @@ class Activation:
             here.execution = turn.execution
             self._stage(turn, state, reply)
         except BaseException as error:  # noqa: BLE001 - the actor's method may raise anything
+            conceal_inputs(error, partial(method.spec.named, turn.arguments))
             instance.state = codec.decode(self._state)
             self._state = codec.encode(instance.state)  # A set may have another order now.
             here.execution = turn.execution  # Tasks that outlive the method must not bypass the journal.

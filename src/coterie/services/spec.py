@@ -14,6 +14,7 @@ import msgspec
 from coterie._core.codec.annotations import signature_of, unaliased
 from coterie._core.codec.descriptions import decodable, fields_of, parts
 from coterie._core.codec.immutable import is_immutable
+from coterie._core.codec.local_times import offset_check
 from coterie._core.codec.losses import loss_check
 from coterie._core.codec.unknown import Find, field_finder
 from coterie._core.codec.values import (
@@ -99,6 +100,8 @@ class MethodSpec(msgspec.Struct, frozen=True, kw_only=True, eq=False):
     doc: str
     arguments_json: Codec[Any]
     """The codec of a Struct that holds the method's arguments, with one field for each parameter."""
+    may_lose_offset: Callable[[bytes], object] | None
+    """See `offset_check`."""
     result: Codec[Any]
 
     target: str
@@ -138,6 +141,10 @@ class MethodSpec(msgspec.Struct, frozen=True, kw_only=True, eq=False):
         """Whether a call that has an idempotency key takes effect only once, and has its reply stored."""
         return not (self.is_naturally_idempotent or self.streaming or self.max_age_s)
 
+    def named(self, arguments: tuple[object, ...]) -> dict[str, object]:
+        """Return the arguments of a call, which are in the order of the parameters, by name."""
+        return {each.name: value for each, value in zip(self.parameters, arguments, strict=False)}
+
     def encode_call(self, args: tuple[object, ...], kwargs: dict[str, object]) -> tuple[str, bytes]:
         """Encode a call's arguments, and return the request's target and body.
 
@@ -160,9 +167,12 @@ class MethodSpec(msgspec.Struct, frozen=True, kw_only=True, eq=False):
         if may_lose is not None and may_lose():
             self._refuse_losses(target, args)
         try:
-            return target, self.encode_arguments(args)
+            encoded = self.encode_arguments(args)
         except UNENCODABLE as error:
             raise self._unsendable(target, args) or InvalidArgument(f"{self.target}: {error}") from error
+        if self.may_lose_offset is not None and self.may_lose_offset(encoded):
+            self._refuse_losses(target, args)
+        return target, encoded
 
     def _target(self, args: tuple[object, ...], given: Any) -> str:
         """Build and cache a call's wire name. Raises `InvalidArgument` unless it matches the signature."""
@@ -438,6 +448,7 @@ def describe_method(
             arguments_json=codec,
             encode_arguments=encoder_for(codec.info),
             may_lose=loss_check([field.type for field in codec.info.fields]),
+            may_lose_offset=offset_check(codec.info),
             result=codec_for(returns),
             idempotent=mark is not None,
             keeps_replies=mark in {"kept", "repeatable"},

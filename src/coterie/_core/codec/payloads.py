@@ -1,9 +1,12 @@
 """The hook with which an application transforms its data, usually to encrypt it, before it is stored."""
 
+import re
+from base64 import b64decode, b64encode
 from typing import Protocol
 
 from ..errors import CorruptData, InvalidConfiguration, Unavailable
 
+_ENCODED_TEXT = re.compile(r"\(encoded ([A-Za-z0-9+/=]+)\)")
 _ENCODED = b"\xc1e"
 """The prefix of a payload that a `PayloadCodec` has encoded. No MessagePack or JSON value starts with it."""
 
@@ -24,6 +27,11 @@ class PayloadCodec(Protocol):
     def decode(self, stored: bytes, /) -> bytes:
         """Return the payload that `encode` was given, or raise any exception if that is not possible."""
         ...
+
+
+def without_encoded_text(stored: str) -> str:
+    """Shorten the results of `PayloadHook.encode_text`, for a reader that has no codec."""
+    return _ENCODED_TEXT.sub("(encoded)", stored)
 
 
 class UndecodablePayload(CorruptData):
@@ -54,6 +62,23 @@ class PayloadHook:
         if self._codec is None or not payload:
             return payload
         return _ENCODED + self._codec.encode(payload)
+
+    def encode_text(self, text: str) -> str:
+        """Return the stored form of an error's text, which may quote payloads. It is still text."""
+        if self._codec is None or not text or _ENCODED_TEXT.fullmatch(text):
+            return text
+        return f"(encoded {b64encode(self.encode(text.encode(errors='replace'))).decode()})"
+
+    def decode_text(self, stored: str) -> str:
+        """Return the text that `encode_text` was given. What cannot be decoded stays as it is."""
+
+        def decoded(match: re.Match[str]) -> str:
+            try:
+                return self.decode(b64decode(match[1])).decode()
+            except UndecodablePayload, ValueError:
+                return match[0]
+
+        return stored if self._codec is None else _ENCODED_TEXT.sub(decoded, stored)
 
     def decode(self, stored: bytes) -> bytes:
         """Return the payload that `encode` was given. Raises `UndecodablePayload`."""

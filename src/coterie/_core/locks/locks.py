@@ -98,8 +98,8 @@ class Lockable(Synchronous):
 class Lock(Lockable):
     """A lock that one task in the cluster holds at a time. Waiters acquire it in the order of their requests.
 
-        async with app.lock("restock") as lease:
-            await stock.put("tea", 10, fence=lease)
+        async with app.lock("restock"):
+            await stock.put("tea", 10)
 
     Raises `DeadlineExceeded` if the lock is not free before the call's deadline, or within `wait_s` seconds.
     None means no limit, and 0 means only if the lock is free now. `"auto"` is a minute, or two leases if that
@@ -113,7 +113,7 @@ class Lock(Lockable):
     not detected: the application's own SQLAlchemy session, and `async_to_sync` inside `atomic`.
 
     The lock does not guarantee that nobody else holds it while the `with` block runs. A process can be paused
-    until its lease has expired, and only `fence=lease` prevents it from writing after that.
+    until its lease has expired. The block's writes to strong maps then raise `Fenced`.
     """
 
     def __init__(self, name: str, *, wait_s: WaitTime | timedelta = "auto") -> None:

@@ -1,5 +1,7 @@
 """The stored forms of errors: the one that has ended a step or a run, and those that were retried."""
 
+from collections.abc import Callable
+
 import msgspec
 
 from ..errors import Outcome, RemoteError
@@ -100,6 +102,15 @@ def with_attempt(earlier: tuple[FailedAttempt, ...], new: FailedAttempt) -> tupl
     new = FailedAttempt(new.number, new.at, error, new.traceback[-_MAX_ATTEMPT_TRACEBACK:])
     first, *later = (*without_tracebacks(earlier), new)
     return (first, *later[-_LATEST_ATTEMPTS:])
+
+
+def with_texts(
+    attempts: tuple[FailedAttempt, ...], change: Callable[[str], str]
+) -> tuple[FailedAttempt, ...]:
+    """Apply `change` to the errors and tracebacks of a history."""
+    return tuple(
+        FailedAttempt(each.number, each.at, change(each.error), change(each.traceback)) for each in attempts
+    )
 
 
 def without_tracebacks(attempts: tuple[FailedAttempt, ...]) -> tuple[FailedAttempt, ...]:

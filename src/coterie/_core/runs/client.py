@@ -72,7 +72,9 @@ class Runs:
         self.queues: Mapping[str, Queue] = run_queues_of(runtime.app)
         self.controls: QueueControls = QueueControls(self.store, self.entropy, runtime.app.name)
         self.keys: RunKeys = RunKeys(runtime.app.name)
-        self.storage: RunStorage = open_storage(runtime.ports.store_engine, self.store, runtime.app.name)
+        self.storage: RunStorage = open_storage(
+            runtime.ports.store_engine, self.store, runtime.app.name, self.payload_hook
+        )
         self.hints: RunHints = RunHints(runtime, self.storage)
         self.worker: LocalWorker | None = None
         self.outboxes: list[StartOutbox] = []
@@ -122,7 +124,7 @@ class Runs:
         entry = await self.store.get(self.keys.record(path))
         if entry is None:
             return None
-        return StoredRun(decode_run(entry.value), entry.version)
+        return StoredRun(decode_run(entry.value, self.payload_hook), entry.version)
 
     async def find(self, path: str) -> StoredRun:
         """Like `get`, but raise `NotFound` if there is no such run."""
@@ -148,7 +150,7 @@ class Runs:
         if entry is None:
             raise run_not_found(path)
         try:
-            return StoredRun(decode_run(entry.value), entry.version)
+            return StoredRun(decode_run(entry.value, self.payload_hook), entry.version)
         except CorruptData:
             if isinstance(self.storage, TableStorage):  # A write resets the columns: see `describe_run`.
                 put = Put(entry.key, entry.value, entry.lease)
@@ -184,7 +186,7 @@ class Runs:
         value = await draft.read(self.keys.record(path))
         if value is None:
             return None
-        return decode_run(value)
+        return decode_run(value, self.payload_hook)
 
     def write_in(self, draft: Draft, before: RunRecord | None, after: RunRecord) -> None:
         """Create a record, or replace one that `draft` has read, and update the run's index entries."""

@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from ..codec.payloads import without_encoded_text
 from ..errors import CorruptData, CoterieError, error_of_code
 from ..ports.run_table import RunColumns
 from ..storage.names import quoted
@@ -120,7 +121,7 @@ def error_of(run: RunRecord) -> RunError | None:
         message = outcome.cause.message
     else:
         return None
-    return RunError(_as_text(class_name(type_name)), _as_text(redact(message)))
+    return RunError(_as_text(class_name(type_name)), _as_text(redact(without_encoded_text(message))))
 
 
 def _as_text(text: str) -> str:

@@ -11,7 +11,7 @@ from ..effects import StepRecord, read_record
 from ..ports.store import Put
 from ..storage.commits import erase
 from ..storage.reading import read_all
-from .causes import FailedAttempt
+from .causes import FailedAttempt, with_texts
 from .client import Runs
 from .state import RunRecord, Status, encode
 
@@ -47,6 +47,8 @@ def put_delay(
     runs: Runs, run: RunRecord, position: str, delay: Delay, attempts: tuple[FailedAttempt, ...]
 ) -> Put:
     """Return the write that stores the delay of the step at `position`, and its failed attempts."""
+    encoded = runs.payload_hook.encode_text
+    delay, attempts = delay._replace(reason=encoded(delay.reason)), with_texts(attempts, encoded)
     return Put(_prefix(runs, run) + position, encode(StepRecord("delay", encode(attempts), encode(delay))))
 
 
@@ -55,11 +57,14 @@ async def read_delays(runs: Runs, run: RunRecord, *, limit: int) -> list[Delayed
     if run.status is not Status.RUNNING:
         return []
     prefix = _prefix(runs, run)
+    decoded = runs.payload_hook.decode_text
     delayed = []
     for entry in (await runs.store.scan(prefix, limit=limit)).entries:
         record = read_record(entry.value)
         attempts = _read_attempts(record.result) if record.result else ()
-        delayed.append(DelayedStep(entry.key.removeprefix(prefix), _read(record.detail), attempts))
+        delay = _read(record.detail)
+        delay = delay._replace(reason=decoded(delay.reason))
+        delayed.append(DelayedStep(entry.key.removeprefix(prefix), delay, with_texts(attempts, decoded)))
     return delayed
 
 

@@ -25,6 +25,7 @@ from operator import attrgetter
 
 from ..cluster.clock import ClusterClock
 from ..cluster.timers import timer_key
+from ..codec import PLAIN_PAYLOADS, PayloadHook
 from ..errors import Conflict
 from ..ports.fingerprints import MAX_FINGERPRINTS, fingerprint_of
 from ..ports.run_table import ErrorGroup, Tally, is_run_key
@@ -32,11 +33,11 @@ from ..ports.store import ABSENT, Check, Commit, Entry, Put, Store
 from ..storage.names import quoted
 from ..storage.reading import pages, read_all
 from .columns import error_of
-from .encoding import decode_readable
+from .encoding import decode_readable, encode_run
 from .filters import Cursor, Filter
 from .keys import RunKeys
 from .ready_queues import Need, ReadyQueue, rank_of
-from .state import LATEST, ON_TIMER, RunRecord, Status, encode
+from .state import LATEST, ON_TIMER, RunRecord, Status
 from .storage import FIRST_PAGE, PAGE, Assignment, Counts, Front, Slot, Successes, TimedRun
 
 _log = logging.getLogger("coterie.workflows")
@@ -86,7 +87,8 @@ def _merge_into(groups: dict[tuple[str, ...], ErrorGroup], new: ErrorGroup) -> N
 class StoreStorage:
     """Implements `RunStorage`, which documents the methods."""
 
-    def __init__(self, store: Store, keys: RunKeys) -> None:
+    def __init__(self, store: Store, keys: RunKeys, hook: PayloadHook = PLAIN_PAYLOADS) -> None:
+        self._hook = hook
         self._store = store
         self._keys = keys
         self._root = keys.unwatched
@@ -177,7 +179,7 @@ class StoreStorage:
     def change(self, before: RunRecord | None, version: int, after: RunRecord, *, lease: int = 0) -> Commit:
         path = after.path
         key = self._keys.record(path)
-        puts = [Put(key, encode(after), lease)]
+        puts = [Put(key, encode_run(after, self._hook), lease)]
         checks = [Check(key, version)]
         stale = []
         if before is not None:
@@ -314,7 +316,9 @@ class StoreStorage:
         if wanted.task:
             prefix += f"{wanted.task}/"
         async for entries in pages(self._store, prefix, size=PAGE):
-            runs = decode_readable({entry.key: entry.value for entry in entries if is_run_key(entry.key)})
+            runs = decode_readable(
+                {entry.key: entry.value for entry in entries if is_run_key(entry.key)}, self._hook
+            )
             yield list(filter(wanted.matches, runs))
             await asyncio.sleep(0)
 
@@ -337,7 +341,7 @@ class StoreStorage:
 
     async def _read(self, paths: Sequence[str]) -> list[RunRecord]:
         entries = await asyncio.gather(*(self._store.get(self._keys.record(path)) for path in paths))
-        return decode_readable({entry.key: entry.value for entry in entries if entry is not None})
+        return decode_readable({entry.key: entry.value for entry in entries if entry is not None}, self._hook)
 
     async def _paths_under(self, prefix: str) -> AsyncIterator[list[str]]:
         async for entries in pages(self._store, prefix, size=PAGE):

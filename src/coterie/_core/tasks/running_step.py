@@ -79,6 +79,10 @@ class RunOfStep(Protocol):
         """The run's current record."""
         ...
 
+    def inputs_of(self, call: StepCall) -> object:
+        """Return the arguments of a step and of the run, by name."""
+        ...
+
     @property
     def stale_links(self) -> StaleLinks:
         """Says which ids the run's children may take over."""
@@ -111,6 +115,10 @@ class RunningStep(msgspec.Struct, frozen=True):
     attempt: int = 1
     execution: Execution | None = None
     """The execution of the current attempt, which knows whether the function has returned or failed."""
+
+    def inputs(self) -> object:
+        """See `HasInputs`."""
+        return self.run.inputs_of(self.call)
 
     @property
     def run_info(self) -> RunInfo:

@@ -10,6 +10,7 @@ from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Protocol, runtime_checkable
 
 import msgspec
 
@@ -17,6 +18,7 @@ from ..concurrency.patches import wrap_log_record_factory
 from ..errors import CoterieError, InvalidConfiguration, RemoteError
 from ..ports import mask_url
 from ..ports.context import CURRENT, request_id_in
+from .secrets import MIN_SECRET, conceal_inputs, forms_of, is_secret_name, without_inputs
 from .tracing import trace_ids
 
 EXTERNAL_RUN: ContextVar[str] = ContextVar("coterie_external_run", default="")
@@ -29,12 +31,6 @@ MAX_EXAMPLES = 10
 _LEVELS = ("debug", "info", "warning", "error", "critical")
 _FRAME = re.compile(r'^ +File "(.+)", line (\d+), in (.+)$', re.MULTILINE)
 _PACKAGE = f"{Path(__file__).parents[2]}/"
-_SECRET_NAME = re.compile(
-    r"pass(word|wd|phrase)|(secret|token|cookie|authorization|credentials?|(api|access|private|secret).?key)$",
-    re.IGNORECASE,
-)
-_MIN_SECRET = 6
-"""Shorter secrets are not masked: they occur in logs by chance, so masking them would reveal them."""
 _secrets: set[str] = set()
 """The strings to mask. Global, like `logging` itself, because any thread may log a secret."""
 
@@ -58,9 +54,7 @@ def parse_levels(text: str) -> dict[str, int]:
 
 def conceal(*values: str) -> None:
     """Have `redact` mask these values from now on."""
-    _secrets.update(
-        {form for each in values if len(each) >= _MIN_SECRET for form in (each, repr(each)[1:-1])}
-    )
+    _secrets.update({form for each in values if len(each) >= MIN_SECRET for form in forms_of(each)})
 
 
 def redact(text: str, limit: int = 100_000) -> str:
@@ -68,17 +62,13 @@ def redact(text: str, limit: int = 100_000) -> str:
     # Longest first, as one may contain another.
     for secret in sorted(_secrets.copy(), key=len, reverse=True):
         text = text.replace(secret, "(secret)")
+    text = without_inputs(text)
     if len(text) > limit:
         text = f"{text[: limit // 2]} [{len(text) - limit} characters omitted] {text[-limit // 2 :]}"
     text = re.sub(r"\w{1,20}://\S+", _masked, text)
     text = re.sub(r"(?i)(password=)(?:'(?:\\.|[^'\\])*+'|\S+)", r"\1(secret)", text)  # As in a libpq string.
     text = re.sub(r"Bearer [\w.~+/=-]{8,}", "Bearer (secret)", text)
     return text.encode(errors="backslashreplace").decode()
-
-
-def is_secret_name(name: object) -> bool:
-    """Return whether a key or a field has a name such as `password` or `reset_token`."""
-    return _SECRET_NAME.search(str(name)) is not None
 
 
 def mask_secrets(value: object) -> object:
@@ -267,6 +257,15 @@ class LogSwitch:
     is_off: bool
 
 
+@runtime_checkable
+class HasInputs(Protocol):
+    """A `Call.work` that knows the values with which it was called."""
+
+    def inputs(self) -> object:
+        """Return those values, by name."""
+        ...
+
+
 class _RecordFactory:
     def __init__(self, inner: Callable[..., logging.LogRecord]) -> None:
         self._inner = inner
@@ -291,6 +290,8 @@ class _RecordFactory:
         switch = call and call.bindings.get(LogSwitch)
         if switch and switch.is_off:
             record.levelno = logging.NOTSET - 1  # Below the level of every handler.
+        if call and (error := exception_of(record)) and isinstance(call.work, HasInputs):
+            conceal_inputs(error, call.work.inputs)  # The code may log an error before it raises it.
         least = logging.WARNING if record.exc_info else logging.ERROR
         if call and (record.levelno or 0) >= least:
             groups = call.bindings.get(ErrorGroups)

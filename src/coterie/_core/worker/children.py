@@ -151,7 +151,7 @@ async def _wait_for_child(step: RunningStep, path: str) -> RunRecord:
         entry = await _read_entry(parent, step.key + CHILD)
         if entry is None or not entry.detail:
             raise
-        child = decode_run(entry.detail)
+        child = decode_run(entry.detail, parent.runs.payload_hook)
     if blob_prefix(child.outcome.result):  # The copy of a large result belongs to the parent.
         parent.payloads.has_blobs = True
     return child

@@ -17,6 +17,7 @@ from ..runs.writer import RunWriter
 from ..tasks.outputs import Output
 from ..tasks.queries import Query
 from ..tasks.task import TaskDefinition
+from ..telemetry.secrets import conceal_inputs
 from .owned_run import OwnedRun
 from .reporting import format_error, report_failure
 from .step_executor import StepExecutor
@@ -126,6 +127,7 @@ class RunExecutor:
         if writer.run.status is not Status.RUNNING:  # Only the cleanup has failed, which the rescuer repeats.
             _log.error("cleaning up after the run %s failed", writer.path, exc_info=error)
             return
+        conceal_inputs(error, self.owned.inputs)
         reason = format_error(error)
         mismatch = ""
         if isinstance(self._executor, WorkflowExecutor):

@@ -14,9 +14,8 @@ from coterie._core.runs.ready_queues import EXTERNAL
 from coterie._core.tasks.signals import Signal
 from coterie._core.tasks.updates import Update
 from coterie._core.tasks.workflow import Workflow
-from coterie._core.telemetry.logs import is_secret_name
+from coterie._core.telemetry.secrets import Secrets, holds_secret, is_secret_name
 
-from .masking import Secrets, holds_secret
 from .registry import query
 from .run_changes import find_workflow
 from .values import masked_json

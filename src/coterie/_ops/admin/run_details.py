@@ -27,9 +27,10 @@ from coterie._core.tasks.signals import Signal
 from coterie._core.tasks.steps import named_arguments
 from coterie._core.telemetry.links import link_to_logs, link_to_trace
 from coterie._core.telemetry.logs import redact
+from coterie._core.telemetry.secrets import Secrets
 from coterie._core.telemetry.tracing import ids_in
 
-from .masking import Secrets, masked
+from .masking import masked
 from .registry import query
 from .run_advice import RunAction, actions_for, open_calls, undone_by_cancel
 from .runs import RunSummary, notes_of, runs_of, summarize

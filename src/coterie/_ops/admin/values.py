@@ -9,8 +9,9 @@ import msgspec
 
 from coterie._core.codec import UNENCODABLE, Codec
 from coterie._core.kernel.runtime import Runtime
+from coterie._core.telemetry.secrets import Secrets
 
-from .masking import Secrets, masked
+from .masking import masked
 from .registry import Cli
 
 Limit = Annotated[int, msgspec.Meta(ge=1, le=500)]

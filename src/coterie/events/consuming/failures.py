@@ -13,6 +13,7 @@ from coterie._core.effects.stalls import stall_after
 from coterie._core.effects.supervisor import Again, Failed
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.telemetry.logs import unexpected
+from coterie._core.telemetry.secrets import conceal_inputs
 from coterie.errors import Conflict, Overloaded, TooLarge
 
 from ..events import journal_of
@@ -61,6 +62,8 @@ class FailureHandler:
             scope.built.has_exited = True
         queues = task.batch or {queue: 1}
         events = scope.events
+        decode = self._subscription.topic._decode
+        conceal_inputs(error, *(partial(decode, each.record) for each in events))
         rerun = isinstance(error, Rerun)
         if self._shared is not None and not rerun:
             await self._shared.flushed()

@@ -27,6 +27,7 @@ from coterie._core.ports.wire import Failure, Handlers, Request
 from coterie._core.telemetry.failures import Failures
 from coterie._core.telemetry.logs import describe_error, logged_as
 from coterie._core.telemetry.metrics import Family
+from coterie._core.telemetry.secrets import conceal_inputs
 from coterie._core.telemetry.tracing import is_tracing
 from coterie.errors import (
     CoterieError,
@@ -221,6 +222,7 @@ class CallDispatcher:
             raise
         except Exception as error:
             failed = True
+            conceal_inputs(error, partial(hosted.spec.named, arguments))
             if isinstance(error, NEEDS_OPERATOR):  # It is about the method's own call, not about this one.
                 misconfigured = mark_confidential(Unavailable(str(error)), is_secret=True)
                 self._failed(hosted, misconfigured, here)

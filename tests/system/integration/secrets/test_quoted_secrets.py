@@ -1,0 +1,173 @@
+"""An error that quotes a secret of its inputs is stored, shown and logged without it."""
+
+import asyncio
+import logging
+from contextlib import suppress
+from dataclasses import dataclass
+from urllib.parse import quote
+
+import pytest
+from payload_codecs import Encrypting
+from pydantic import BaseModel, SecretStr
+from virtual import FaultyCluster, entries, virtual
+
+from coterie import App, CoterieError, Retry, step
+from coterie._core.telemetry.log_output import LogFormatter
+from coterie._ops.admin.run_details import show_run
+from coterie.events import Topic
+from coterie.services import client, service
+
+SECRET = "4f9a/1c77 e2b8"
+TWICE = Retry(attempts=2, base_s=1)
+
+
+@dataclass
+class Login:
+    user: str
+    password: str
+
+
+class Account(BaseModel):
+    pin: SecretStr
+
+
+class Rejected(CoterieError):
+    pass
+
+
+async def call_out(auth: str) -> None:
+    raise OSError(f"cannot get /?auth={quote(auth, safe='')} with {auth!r}")
+
+
+async def link(api_key: str) -> None:
+    await call_out(api_key)
+
+
+def shop(**options) -> tuple[App, dict]:
+    app = App("shop", **options)
+    app.error(Rejected)
+
+    @app.task(retry=TWICE)
+    async def by_name(access_token: str) -> None:
+        await call_out(access_token)
+
+    @app.task(retry=TWICE)
+    async def by_type(account: Account) -> None:
+        await call_out(account.pin.get_secret_value())
+
+    @app.task(retry=TWICE)
+    async def logged(login: Login) -> None:
+        try:
+            await call_out(login.password)
+        except OSError:
+            logging.getLogger("shop").exception("no luck")
+
+    @app.task
+    async def declared(token: str) -> None:
+        raise Rejected(f"{token} is unknown")
+
+    @app.workflow
+    async def passed_on(token: str) -> None:
+        await step(call_out, token, retry=TWICE)
+
+    @app.workflow
+    async def in_a_step(text: str) -> None:
+        await step(link, text, retry=TWICE)
+
+    @app.workflow
+    async def with_a_bug(token: str) -> None:
+        raise KeyError(token)
+
+    starts = {by_type: Account(pin=SECRET), logged: Login("ada", SECRET)}
+    return app, dict.fromkeys((by_name, declared, passed_on, in_a_step, with_a_bug), SECRET) | starts
+
+
+@pytest.fixture
+def lines() -> list[str]:
+    class Collecting(logging.Handler):
+        def emit(self, record: logging.LogRecord) -> None:
+            found.append(LogFormatter().format(record))
+
+    found, handler = [], Collecting()
+    logging.root.addHandler(handler)
+    yield found
+    logging.root.removeHandler(handler)
+
+
+@virtual
+async def test_the_errors_of_runs_do_not_show_secrets(lines: list[str]) -> None:
+    app, starts = shop()
+    async with FaultyCluster(app) as cluster:
+        for work, argument in starts.items():
+            run = await work.start(argument)
+            with suppress(CoterieError):
+                await run.result()
+            stored = await work._definition.runs().read(run.path)
+            page = await show_run(cluster.nodes[0].runtime, run.path)
+            shown = [
+                stored.progress.failed_attempts,
+                str(stored.outcome.cause),
+                stored.outcome.error,
+                page.story,
+            ]
+            shown += [stored.outcome.traceback, page.traceback, page.steps, lines]
+            assert "1c77" not in repr(shown), work
+            assert "(secret)" in repr(shown), work
+            lines.clear()
+
+
+@virtual
+async def test_the_errors_of_handlers_and_methods_do_not_show_secrets(lines: list[str]) -> None:
+    app = App("shop")
+    logins = Topic(app, "logins", Login)
+
+    @logins.subscribe(group="link", retry=TWICE)
+    async def handle(login: Login) -> None:
+        await call_out(login.password)
+
+    @service(app)
+    class Accounts:
+        async def link(self, user: str, token: str) -> None:
+            await call_out(token)
+
+    async with FaultyCluster(app):
+        with pytest.raises(CoterieError) as raised:
+            await client(app, Accounts).link("ada", SECRET)
+        lines.append(str(raised.value))
+        del raised
+        await logins.publish(Login("ada", SECRET))
+        async for letter in logins.dead_letters.read(start="earliest"):
+            lines.append(repr(letter.headers))
+            break
+    assert "(secret)" in lines[-1]
+    assert "1c77" not in "".join(lines)
+
+
+@virtual
+async def test_a_payload_codec_encodes_the_errors_of_runs() -> None:
+    app = App("clinic", payload_codec=Encrypting())
+
+    @app.task(retry=Retry(attempts=2, base_s=100, longest_s=100))
+    async def treat(illness: str) -> None:
+        raise LookupError(f"no cure for {illness}")
+
+    async def examine(illness: str) -> None:
+        raise LookupError(f"no cure for {illness}")
+
+    @app.workflow
+    async def admit(illness: str, how: str) -> None:
+        if how == "bug":
+            raise KeyError(illness)
+        await (
+            step(treat, illness) if how == "child" else step(examine, illness, retry=treat._definition.retry)
+        )
+
+    async with FaultyCluster(app) as cluster:
+        runs = [await admit.start("measles", how) for how in ("bug", "child", "step")]
+        for _ in range(30):
+            await asyncio.sleep(5)
+            assert [each.key for each in await entries(cluster.store, app) if b"measles" in each.value] == []
+        for run in runs:
+            with pytest.raises(CoterieError, match="measles"):
+                await run.result()
+            assert "measles" in (await show_run(cluster.nodes[0].runtime, run.path)).story
