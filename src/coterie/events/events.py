@@ -6,6 +6,7 @@ from typing import Any
 
 import msgspec
 
+from coterie._core.codec import PayloadHook
 from coterie._core.codec.records import record_decoder
 from coterie._core.ports.log import Record, Stored
 from coterie.engines.api.external import ESCAPE, TOMBSTONE, as_bytes
@@ -167,7 +168,9 @@ def default_id(topic: str, partition: int, offset: int, event: Stored) -> str:
     return f"{topic}/{partition}/{offset}/{round(time_of(event) * 1e6) // 1_000_000}"
 
 
-def event_of[E](value: E, topic: str, partition: int, stored: Stored, attempt: int = 1) -> Event[E]:
+def event_of[E](
+    value: E, topic: str, partition: int, stored: Stored, attempt: int = 1, *, hook: PayloadHook
+) -> Event[E]:
     """Build the `Event` that a handler receives for a stored record."""
     record = stored.record
     id_ = header(record, ID)
@@ -177,6 +180,8 @@ def event_of[E](value: E, topic: str, partition: int, stored: Stored, attempt: i
     if id_ and (had_none or APPLICATION_ID in dict(shown)):
         shown.remove((ID, id_))
     headers = [(unescaped(name), text) for name, text in shown]
+    if hook.is_active:  # As in a dead letter.
+        headers = [(name, hook.decode_text(text)) for name, text in headers]
     event = Event(
         value=value,
         key=record.key,

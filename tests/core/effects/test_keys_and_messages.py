@@ -138,7 +138,7 @@ async def test_a_retry_starts_only_the_runs_that_are_new(again: str, how: str) -
 
 @pytest.mark.parametrize("how", ["signal", "with a start"])
 @virtual
-async def test_a_retry_sends_only_the_additional_copies_of_equal_signals(how: str) -> None:
+async def test_a_retry_sends_only_the_new_signals(how: str) -> None:
     app = App("signals")
     added = app.signal("added", str)
 
@@ -152,11 +152,11 @@ async def test_a_retry_sends_only_the_additional_copies_of_equal_signals(how: st
         else:
             await cart.options(id="ann").with_signal(added, item).start()
 
-    work = in_attempts(app, partial(for_each, add), "aab", "baaac")
+    work = in_attempts(app, partial(for_each, add), "abc", "dcbae")
     async with Cluster(app, nodes=1):
         run = await cart.options(id="ann").start()
         await work()
-        assert await run.result() == "aabac"
+        assert await run.result() == "abcde"
 
 
 @virtual

@@ -150,7 +150,7 @@ async def with_a_timer_in_a_branch() -> None:
 
 
 @on_cluster(app, needs_virtual_time=True)
-async def test_a_step_that_a_cancellation_cannot_reach_is_named() -> None:
+async def test_a_cancellation_undoes_a_step_that_the_retried_body_has_not_reached_again() -> None:
     bugs.add("label")
     run = await approved_run(with_a_timer_in_a_branch)
     with pytest.raises(Parked):
@@ -158,8 +158,9 @@ async def test_a_step_that_a_cancellation_cannot_reach_is_named() -> None:
     await run.retry()
     await asyncio.sleep(1)
     await run.cancel()
-    with pytest.raises(Parked, match="all steps were undone except for 'do'"):
+    with pytest.raises(Cancelled):
         await run.result()
+    assert await counts() == {}
 
 
 @on_cluster(app, needs_virtual_time=True)

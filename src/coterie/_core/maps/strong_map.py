@@ -1,6 +1,7 @@
 """The API of strong maps, which are typed, linearizable and versioned."""
 
 import asyncio
+from collections import deque
 from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Mapping
 from contextlib import aclosing
 from datetime import timedelta
@@ -11,7 +12,7 @@ import msgspec
 from ..codec import PLAIN_PAYLOADS, PayloadHook, type_name
 from ..concurrency.background import YIELD_EVERY
 from ..concurrency.synchronous import Synchronous, sync_types
-from ..errors import InvalidArgument
+from ..errors import CorruptData, InvalidArgument
 from ..ports.guarantees import Consistency, Durability
 from ..ports.store import Change, ChangeBatch, Entry
 from ..ranges import in_seconds
@@ -217,7 +218,8 @@ class StrongMap[V](MapValues[V], Synchronous):
         """Iterate over the entries whose keys start with `prefix`, in key order.
 
         Every entry that exists throughout the scan is yielded exactly once. Entries that are written or
-        deleted during the scan may or may not be yielded.
+        deleted during the scan may or may not be yielded. If one is not of the map's type, the scan yields
+        the others, and then raises `CorruptData`.
 
         Args:
             prefix: Only keys that start with this.
@@ -228,18 +230,21 @@ class StrongMap[V](MapValues[V], Synchronous):
         skipped = len(binding.prefix)
         left = limit
         after = ""
+        unreadable = deque[CorruptData](maxlen=1)
         observed = binding.operations.observed("scan")
         with binding.operations.begin("scan", self.name, (prefix, limit)) as operation:
             while left is None or left > 0:
                 entries, after = await binding.page(start, after, _PAGE if left is None else min(_PAGE, left))
-                for entry, value in self._readable(entries):
+                for entry, value in self._readable(entries, unreadable.append):
                     item = Item(entry.key[skipped:], value, entry.version, expires_at(entry))
                     if observed:
                         operation.progress(Item(item.key, value, entry.version))
                     yield item
                     left = None if left is None else left - 1
                 if not after:
-                    return
+                    break
+            if unreadable:
+                raise unreadable[0]
 
     async def watch(self, prefix: str = "", *, initial: bool = True) -> AsyncGenerator[MapChange[V]]:
         """Yield each change to the keys that start with `prefix`, beginning with the existing entries.

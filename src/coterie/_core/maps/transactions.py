@@ -199,8 +199,13 @@ class Transaction:
                 found[key] = Entry(key, value, 0)
         seen = (found[key] for key in sorted(found.keys() - self.draft.deletes))
         return [
-            Item(entry.key[len(binding.prefix) :], value, entry.version, expires_at(entry))
-            for entry, value in binding.values._readable(seen)
+            Item(
+                entry.key[len(binding.prefix) :],
+                binding.values._decode(entry),
+                entry.version,
+                expires_at(entry),
+            )
+            for entry in seen
         ]
 
     def put[V](self, mapping: StrongMap[V], key: str, value: V, *, ttl_s: Ttl | timedelta = None) -> None:

@@ -24,6 +24,10 @@ from .deadlines import without_deadline
 _log = logging.getLogger("coterie.state")
 
 
+def _log_skipped(error: CorruptData) -> None:
+    _log.warning("skipped an unreadable entry: %s", error)
+
+
 class Item[V](msgspec.Struct, frozen=True):
     """An entry of a map. Pass `version` to `put(expect=...)` for a compare-and-set."""
 
@@ -74,7 +78,9 @@ class MapValues[V]:
         """Return whether the entry, when it was read, had fields that only a later version knows."""
         return stored in self._unknown.places
 
-    def _readable(self, entries: Iterable[Entry]) -> Iterator[tuple[Entry, V]]:
+    def _readable(
+        self, entries: Iterable[Entry], on_unreadable: Callable[[CorruptData], object] = _log_skipped
+    ) -> Iterator[tuple[Entry, V]]:
         """Yield each entry with its value, skipping entries that this version of the app cannot decode."""
         for entry in entries:
             try:
@@ -82,7 +88,7 @@ class MapValues[V]:
             except UndecodablePayload:
                 raise  # Otherwise a full map could look empty.
             except CorruptData as error:
-                _log.warning("a scan or a watch skipped an unreadable entry: %s", error)
+                on_unreadable(error)
                 continue
             yield entry, value
 

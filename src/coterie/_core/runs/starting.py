@@ -65,13 +65,15 @@ class Start(msgspec.Struct, frozen=True):
     """See `RunRequest.given_key`."""
     supersedes: Parent | None = None
     """A run with this id and this parent is replaced, if it has ended."""
+    given_options: RunOptions | None = None
+    """`options` before hooks added attributes, which may differ between attempts."""
     has_generated_id: bool = False
     """Whether nobody will send the id again, although the same outbox row may be applied twice."""
 
     @property
     def identity(self) -> tuple[object, ...]:
         """The values by which a retry of the starter recognizes a start that it has already made."""
-        options, message = self.options, self.message
+        options, message = self.given_options or self.options, self.message
         signal = message and (message.name, message.digest, message.id)
         chosen = msgspec.structs.asdict(options) | {"queue": options.queue and options.queue.name}
         return chosen, self.digest, signal

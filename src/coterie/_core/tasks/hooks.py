@@ -148,4 +148,4 @@ def _with_attributes(presence: Presence, start: Start, supplied: Mapping[str, st
     inherited = {name: own[name] for name in presence.hooks.attribute_names if name in own}
     attributes = {**inherited, **supplied, **start.options.attributes}
     check_attributes(attributes)
-    return replace(start, options=replace(start.options, attributes=attributes))
+    return replace(start, options=replace(start.options, attributes=attributes), given_options=start.options)

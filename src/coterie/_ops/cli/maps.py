@@ -5,13 +5,13 @@ import sys
 import time
 from contextlib import aclosing
 from types import SimpleNamespace
-from typing import Annotated
+from typing import Annotated, Any
 
 import click
 from msgspec import Meta
 
 from coterie._core.codec import codec_for
-from coterie._core.errors import NotFound
+from coterie._core.errors import CorruptData, NotFound
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.maps import Item
 
@@ -19,7 +19,7 @@ from ..admin.maps import find_any_map, put_entry
 from ..admin.registry import Cli
 from ..admin.values import json_of
 from .generator import CliProgram, command, view
-from .output import echo, json_line, print_json, print_table, visible
+from .output import echo, json_line, note, print_json, print_table, visible
 
 _Prefix = Annotated[str, Cli(help="Only keys that start with this.")]
 _Limit = Annotated[int, Meta(ge=1)] | None
@@ -74,17 +74,24 @@ def scan(program: CliProgram, name: str, *, prefix: _Prefix = "", limit: _Limit 
     """
     rows: list[tuple[str, ...]] = []
 
+    def show(item: Any, value: str) -> None:
+        if program.json:
+            print_json({"key": item.key, "value": json.loads(value), "version": item.version})
+        else:
+            rows.append((item.key, value, str(item.version or "-")))
+
     async def read(runtime: Runtime) -> str:
         found = find_any_map(runtime, name)
         last = ""
         async with aclosing(found.scan(prefix, limit=limit)) as items:
-            async for each in items:
-                last = each.key
-                value = json_of(codec_for(found.type), each.value)
-                if program.json:
-                    print_json({"key": each.key, "value": json.loads(value), "version": each.version})
-                else:
-                    rows.append((each.key, value, str(each.version or "-")))
+            try:
+                async for each in items:
+                    last = each.key
+                    show(each, json_of(codec_for(found.type), each.value))
+            except CorruptData as error:
+                if not rows:
+                    raise
+                note(f"not all entries are shown: {error.message}")
         return last
 
     program.run(read, empty=lambda last: not last)

@@ -154,7 +154,14 @@ class EventHandler:
                 return [topic._decode(each.record) for each in execution.batch or events]
             if gives == "event batch":
                 return [
-                    event_of(topic._decode(each.record), topic.name, partition, each, attempt)
+                    event_of(
+                        topic._decode(each.record),
+                        topic.name,
+                        partition,
+                        each,
+                        attempt,
+                        hook=topic._payload_hook,
+                    )
                     for each in execution.batch or events
                 ]
             if gives == "range":
@@ -165,7 +172,7 @@ class EventHandler:
             raise self._undecodable(error) from error
         if gives == "value":
             return value
-        return event_of(value, topic.name, partition, events[0], attempt)
+        return event_of(value, topic.name, partition, events[0], attempt, hook=topic._payload_hook)
 
     def _undecodable(self, error: Exception) -> Exception:
         """Return the error for an event that this node cannot decode. During an upgrade, the event waits."""
@@ -206,7 +213,14 @@ class EventHandler:
         publisher = subscription.dead_letter._binding()
         store = self._runtime.ports.store
         letter = build_dead_letter(
-            event.record, time_of(event), origin, attempt, error, store=store, **further
+            event.record,
+            time_of(event),
+            origin,
+            attempt,
+            error,
+            store=store,
+            hook=subscription.dead_letter._payload_hook,
+            **further,
         )
         put, target = await publisher.stage(letter)
         delivery = Delivery(subscription, partition, (event,), attempt, self._runtime.id)

@@ -312,7 +312,9 @@ class Reader[E]:
         )
         if is_wanted and not await when_ready(topic._unlisted_type, record):
             try:
-                found = event_of(await topic._decoded(record), topic.name, partition, stored)
+                found = event_of(
+                    await topic._decoded(record), topic.name, partition, stored, hook=topic._payload_hook
+                )
             except InvalidArgument as error:
                 found = Gap(partition, f"the event at offset {stored.offset} is unreadable: {error.message}")
         after = position.after(self._page.popleft())

@@ -172,7 +172,8 @@ async def dead_letters(
                 value = shown(runtime, json.dumps(f"a call of the view {headers[CALL]}"))
         except InvalidArgument, Unavailable:
             raw = shown(runtime, b64encode(record.value).decode())
-        failure = int(headers["attempts"]), headers["error"], headers["trace"]
+        decoded = runtime.app._payload_hook.decode_text
+        failure = int(headers["attempts"]), decoded(headers["error"]), decoded(headers["trace"])
         found.append(
             DeadLetterSummary(letter.id, letter.group, letter.stored.time, *failure, record.key, value, raw)
         )

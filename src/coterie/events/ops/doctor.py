@@ -95,7 +95,8 @@ async def _dead_letters(runtime: Runtime, topic: BaseTopic[Any]) -> list[Finding
     if last is None:
         return []
     summary = f"The topic {topic.name} has {at_least(count, 'dead letter')}"
-    failure = f"The group {last.group} failed with {dict(last.stored.record.headers)['error']}"
+    error = runtime.app._payload_hook.decode_text(dict(last.stored.record.headers)["error"])
+    failure = f"The group {last.group} failed with {error}"
     found = CHECKS.finding("dead_letters", f"{summary}. {failure}", topic.name, last.group)
     if late_count == count:
         found = msgspec.structs.replace(found, consequence=_LATE_EVENTS)

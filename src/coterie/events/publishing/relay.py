@@ -235,7 +235,9 @@ class TopicRelay:
         origin = Origin(topic, RELAY, self._owner.partition, number_of(record))
         published = time_of(Stored(0, record, self._clock.time()))
         put, outbox = await letters.stage(
-            build_dead_letter(record, published, origin, 1, error, store=self._store)
+            build_dead_letter(
+                record, published, origin, 1, error, store=self._store, hook=self._topic._payload_hook
+            )
         )
         await self._owner.commit(Commit((put,), (key,)))
         letters.wake(outbox)

@@ -3,6 +3,7 @@
 import traceback
 from typing import NamedTuple
 
+from coterie._core.codec import PayloadHook
 from coterie._core.ports.log import Record
 from coterie._core.ports.store import Store
 from coterie._core.telemetry.logs import redact
@@ -38,11 +39,12 @@ def build_dead_letter(
     error: BaseException,
     *,
     store: Store,
+    hook: PayloadHook,
     **further: str,
 ) -> Record:
     """Build the dead letter for a failed event. If it would be too large, the event itself is omitted."""
-    summary = redact(f"{type(error).__name__}: {error}")[:_MAX_ERROR]
-    trace = redact("".join(traceback.format_exception(error)))[-_MAX_ERROR:]
+    summary = f"{type(error).__name__}: {hook.encode_text(redact(str(error))[:_MAX_ERROR])}"
+    trace = hook.encode_text(redact("".join(traceback.format_exception(error)))[-_MAX_ERROR:])
     values = map(str, (*origin, attempts, summary, trace))
     facts = (*zip(FAILURE, values, strict=True), *further.items())
     kept = [each for each in record.headers if each[0] not in {*RESERVED, OFFSET, PARTITION, TIME}]

@@ -388,7 +388,9 @@ class ViewCoordinator:
         record = Record(self._view._payload_hook.encode(encode(call)), call.key)
         # The letter holds no event, so `ONLY` hides it from the subscribers of the dead letters.
         further = {CALL: self._view.name, ONLY: RELAY}
-        letter = build_dead_letter(record, now, origin, 1, error, store=txn.draft.store, **further)
+        letter = build_dead_letter(
+            record, now, origin, 1, error, store=txn.draft.store, hook=self._view._payload_hook, **further
+        )
         publisher = (group.dead_letter or group.topic)._binding()
         put, outbox = await publisher.stage(letter)
         txn.draft.outgoing.append((put, partial(publisher.wake, outbox)))

@@ -143,17 +143,19 @@ async def test_an_entry_that_was_deleted_and_written_again_is_a_new_one(maps: Ma
     assert await maps.new.get("tea") == NewArticle(2)
 
 
-async def test_an_unreadable_entry_hides_no_other(maps: Maps, caplog: pytest.LogCaptureFixture) -> None:
+async def test_an_unreadable_entry_hides_no_other_and_is_reported(maps: Maps) -> None:
     await maps.new.put("abba", NewArticle(1, NewKind.RECORD))
     await maps.new.put("dune", NewArticle(1))
     await maps.new.put("emma", NewArticle(1))
     with pytest.raises(CorruptData):
         await maps.old.get("abba")
-    assert [item.key async for item in maps.old.scan()] == ["dune", "emma"]
-    assert [item.key async for item in maps.old.scan(limit=1)] == ["dune"]
-    assert "skipped an unreadable entry" in caplog.text
-    assert "articles/abba" in caplog.text
-    assert await Transactional(first)(maps) == ["dune"]
+    for limit, readable in ((None, ["dune", "emma"]), (1, ["dune"])):
+        items = maps.old.scan(limit=limit)
+        assert [(await anext(items)).key for _ in readable] == readable
+        with pytest.raises(CorruptData, match="articles/abba"):
+            await anext(items)
+    with pytest.raises(CorruptData, match="articles/abba"):
+        await Transactional(first)(maps)
 
 
 async def first(txn: Transaction, maps: Maps) -> list[str]:

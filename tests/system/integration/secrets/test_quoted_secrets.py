@@ -171,3 +171,29 @@ async def test_a_payload_codec_encodes_the_errors_of_runs() -> None:
             with pytest.raises(CoterieError, match="measles"):
                 await run.result()
             assert "measles" in (await show_run(cluster.nodes[0].runtime, run.path)).story
+
+
+@virtual
+async def test_a_payload_codec_encodes_the_errors_in_dead_letters_and_stored_schedules() -> None:
+    app = App("clinic", payload_codec=Encrypting())
+    cases = Topic(app, "cases", str)
+
+    @cases.subscribe(group="doctors", retry=TWICE)
+    async def examine(illness: str) -> None:
+        raise LookupError(f"no cure for {illness}")
+
+    @app.task(retry=TWICE)
+    async def treat(illness: str) -> None:
+        raise LookupError(f"no cure for {illness}")
+
+    rounds = app.schedules(treat)
+    async with FaultyCluster(app) as cluster:
+        await cases.publish("measles")
+        await rounds.add("ward", "measles", every_s=10)
+        await asyncio.sleep(60)
+        async for letter in cases.dead_letters.read(start="earliest"):
+            assert letter.headers["error"] == "LookupError: no cure for measles"
+            break
+        stored = await cluster.nodes[0].runtime.ports.log.read(cases.dead_letters._binding().name, 0, 0)
+        assert "measles" not in repr(stored)
+        assert [each.key for each in await entries(cluster.store, app) if b"measles" in each.value] == []
