@@ -2,7 +2,8 @@
 
 Leases are not copied, nor is the state that nodes hold under them: locks, memberships, and claims of calls in
 progress. The target gets a record of the move, which lets nodes continue the source's versions and offsets
-(see `moved.py`). No node starts on the target until that record says that the copy is complete.
+(see `moved.py`). No node starts on the target until that record says that the copy is complete. By then the
+source is marked as moved, so that no process connects to it.
 """
 
 import asyncio
@@ -37,6 +38,7 @@ from coterie._core.runs.table_storage import TableStorage, open_storage
 from coterie._core.sql.engine_record import EngineIdentity, EngineRecord, engine_identity, run_once
 from coterie._core.sql.tables import BaseTables
 from coterie._core.storage.commits import erase, items_per_commit, piece_bytes
+from coterie._core.storage.places import Successor
 from coterie._core.storage.retention import Retention
 from coterie._core.storage.versions import check_format
 from coterie._core.system import SystemClock, SystemEntropy
@@ -175,12 +177,13 @@ async def copy_data(
     """Copy the data of `app` from the engines of `config` to the engine at the URL `to`.
 
     Events go to `events_to` if that is given. Otherwise they stay in `config.events` if that is set, or else
-    go to `to`. The source is not changed. An interrupted copy restarts from the beginning.
+    go to `to`. The source keeps its data, and is marked as moved. An interrupted copy starts again.
 
     Raises:
         Conflict: nodes run on either side, or the copy differs because the source has changed meanwhile.
         AlreadyExists: the target already has data of the app.
-        InvalidConfiguration: an outbox of the app belongs to a third engine.
+        InvalidConfiguration: an outbox of the app belongs to a third engine, or the source is itself an
+            unconfirmed copy, or was moved elsewhere.
         NotFound: the source has no data of the app.
         Unsupported: there are events, and the target cannot store them.
     """
@@ -189,9 +192,10 @@ async def copy_data(
     entropy = SystemEntropy()
     new = replace(config, engine=to, store="", events=events_to or config.events)
     async with AsyncExitStack() as stack:
-        source = _Data(
-            app, config, await open_checked_engines(app.name, config, stack, clock=clock, entropy=entropy)
+        opened = await open_checked_engines(
+            app.name, config, stack, clock=clock, entropy=entropy, moving_to=_address_of(new.engine)
         )
+        source = _Data(app, config, opened)
         target = _Data(app, new, await open_engines(app.name, new, stack, clock=clock, entropy=entropy))
         await source.check_stopped()
         await target.check_stopped()
@@ -209,16 +213,24 @@ async def copy_data(
         target.log = target.log and MovedLog(target.log, ends)
         # Before the check, because applications insert runs into the engine that their database records.
         await _for_each_outbox(app, EngineRecord.move, source, target)
+        successor = Successor(source.store, app.name)
         try:
+            await successor.write(_address_of(new.engine))
             if app.declared(BaseTables):
                 await source.wait_for_open_transactions()
             await _check_copy(source, target, topics or {})
         except BaseException:
             await _for_each_outbox(app, EngineRecord.move, target, source)
+            await successor.delete()
             raise
         last_version = await source.store.commit(Commit())
         await write_move(target.store, app.name, Move(last_version, done=True, ends=ends))
         return amount
+
+
+def _address_of(url: str) -> str:
+    """Return an engine's URL without secrets, but with its schema."""
+    return EngineIdentity.of("", url).url
 
 
 async def _check_copy(source: _Data, target: _Data, topics: dict[str, int]) -> None:

@@ -22,7 +22,7 @@ from coterie._core.system import SystemClock, SystemEntropy
 
 async def pending_migrations(app: Declarations, config: NodeConfig) -> list[str]:
     """Describe the pending migrations, and create nothing. Raises `CorruptData` as `migrate` does."""
-    if not _has_engine(app, config):
+    if not has_engine(app, config):
         return []
     await _check_data(app, config)
     plans = [await schema.plan() for schema in _schemas(app, config).values()]
@@ -48,7 +48,7 @@ async def migrate(app: Declarations, config: NodeConfig, report: Callable[[str],
     `InvalidConfiguration`, because a node is too old.
     """
     applied: list[str] = []
-    if not _has_engine(app, config):
+    if not has_engine(app, config):
         return applied
     await _check_data(app, config, report)
     for schema in _schemas(app, config).values():
@@ -63,7 +63,7 @@ async def migrate(app: Declarations, config: NodeConfig, report: Callable[[str],
     return applied
 
 
-def _has_engine(app: Declarations, config: NodeConfig) -> bool:
+def has_engine(app: Declarations, config: NodeConfig) -> bool:
     """Return False if the engine is the default file, and that does not exist."""
     if not (config.engine or config.store):
         return default_file(app, config).exists()
@@ -103,7 +103,9 @@ async def _check_data(
 @asynccontextmanager
 async def _open_store(app: Declarations, config: NodeConfig) -> AsyncIterator[Store | None]:
     """Open the engine, which creates its tables if it has none."""
-    engine = await open_engine(_store_url(app, config), clock=SystemClock(), entropy=SystemEntropy())
+    engine = await open_engine(
+        _store_url(app, config), clock=SystemClock(), entropy=SystemEntropy(), data_loss=config.data_loss
+    )
     try:
         yield engine.store
     finally:

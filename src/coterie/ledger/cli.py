@@ -128,7 +128,10 @@ def _proof_path(file: Path) -> Path:
 
 
 def _text(file: Path) -> str:
-    return _read(file).decode(errors="surrogateescape")
+    try:
+        return _read(file).decode("utf-8-sig").replace("\r\n", "\n")
+    except UnicodeDecodeError:
+        raise InvalidArgument(f"{file} cannot be read: it is not UTF-8", hint="save it as UTF-8") from None
 
 
 def _read(file: Path) -> bytes:

@@ -232,7 +232,7 @@ class BaseLedger[E]:
         if not self._policy:
             return Policy(f"log {self._signer().verifier}\nquorum none")
         try:
-            return Policy(Path(self._policy).read_text("utf-8"))
+            return Policy(Path(self._policy).read_text("utf-8-sig"))
         except (OSError, UnicodeError) as error:
             problem = getattr(error, "strerror", "it is not UTF-8")
             raise InvalidConfiguration(

@@ -4,6 +4,7 @@
 """
 
 import base64
+import json
 from os import PathLike
 from pathlib import Path
 from typing import Any
@@ -161,8 +162,10 @@ def _encoded(value: object) -> bytes:
 def read_runs(app: App, file: str | PathLike[str]) -> tuple[RecordedRun, ...]:
     """Return the runs in a file; raise `InvalidArgument` if it has no runs or belongs to another app."""
     try:
-        found = msgspec.json.decode(Path(file).read_bytes(), type=RecordedRuns)
-    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+        found = msgspec.convert(json.loads(Path(file).read_bytes()), RecordedRuns)
+    except UnicodeDecodeError as error:
+        raise InvalidArgument(f"{file} cannot be read: it is not UTF-8", hint="save it as UTF-8") from error
+    except (ValueError, msgspec.DecodeError) as error:
         raise InvalidArgument(
             f"{file} does not contain recorded runs: {error}", hint="coterie runs export writes such files"
         ) from error
@@ -223,6 +226,8 @@ async def replay_workflows(app: App, *files: str | PathLike[str]) -> None:
     `AssertionError`, which names each run that could not continue with this code, the step at which it
     diverged, and what was recorded there.
     """
+    if not files:
+        raise InvalidArgument("replay_workflows requires at least one file of recorded runs")
     problems = []
     for file in files:
         for run in read_runs(app, file):

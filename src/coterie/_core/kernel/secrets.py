@@ -26,8 +26,8 @@ def read_secret(what: str, *, file: str | Path = "", env: str = "") -> tuple[str
         data = os.fsencode(os.environ[env])
     else:
         raise InvalidConfiguration(f"{subject} is not set")
-    text = data.decode(errors="replace")
-    if len(data) > _MAX_BYTES or "\ufffd" in text:
+    text = data.decode("utf-8-sig", errors="replace")
+    if len(data) > _MAX_BYTES or "\ufffd" in text or "\0" in text:
         raise InvalidConfiguration(f"{subject} is not UTF-8 text of at most 1 MiB")
     lines = tuple(filter(None, map(str.strip, text.splitlines())))
     # A comment, or a key that is commented out, must not become a valid key.

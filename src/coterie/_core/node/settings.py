@@ -4,7 +4,6 @@ The order of precedence is command line, environment, `coterie.toml`, default. `
 prints the outcome.
 """
 
-import codecs
 import dataclasses
 import logging
 import re
@@ -12,6 +11,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any, get_type_hints
+from urllib.parse import quote
 
 import msgspec
 
@@ -20,6 +20,7 @@ from ..kernel.secrets import read_secret
 from ..kernel.settings.config import (
     CONFIG_FILE,
     OPTIONS,
+    SQLITE_URL,
     NodeConfig,
     Option,
     Settings,
@@ -30,8 +31,10 @@ from ..kernel.settings.config import (
 from ..no_effect import REPLACED_SETTINGS, refuse_removed
 from ..ports.logins import LOGIN_SOURCES, login_of_url
 from ..ranges import check_known
+from ..system.paths import meant_path
 from .default_engine import with_default_engine
 from .extensions import Extensible, Extension
+from .home import database_in, home_of_program
 
 _log = logging.getLogger("coterie")
 
@@ -95,10 +98,55 @@ def resolve(
     `command_line` has the options by name; None means that an option was not given. Raises
     `InvalidConfiguration`, naming the source, for unknown keys and invalid values. With `strict=False`,
     unknown tables are ignored, for a caller that does not know the app's extensions.
+
+    Without a `directory`, the file is in the current folder, or else in that of the program: see `home.py`.
     """
-    path = (directory or Path()) / CONFIG_FILE
     if app is not None:
         extensions = app._extensions
+    read = partial(_resolve_in, command_line, environ, app=app, extensions=extensions, strict=strict)
+    names_data = command_line.get("data") is not None or OPTIONS["data"].environment in environ
+    if app is None or directory is not None or names_data or Path(CONFIG_FILE).exists():
+        return read(directory or Path())
+    home = home_of_program(app)
+    if home is None:
+        return read(Path())
+    if not database_in(Path(), app.name).exists():
+        return read(home, is_elsewhere=True)
+    config, settings = read(Path())
+    if not (config.store or configured(app, config).engine):
+        _refuse_two_engines(app, read(home, is_elsewhere=True)[0], home)
+    return config, settings
+
+
+def _refuse_two_engines(app: Extensible, at_home: NodeConfig, home: Path) -> None:
+    """Raise `InvalidConfiguration` if the program's folder has another engine than the current folder."""
+    here = database_in(Path(), app.name)
+    there = Path(at_home.data, f"{app.name}.db")
+    if at_home.engine or at_home.store:
+        other = f"the one in {home / CONFIG_FILE}"
+    elif there.exists() and not there.samefile(here):
+        other = str(there)
+    else:
+        return
+    raise InvalidConfiguration(
+        f"the app {app.name!r} must have one engine, but has two: {here} in the current folder, and {other} "
+        "beside the program. Nothing was changed",
+        hint=f"to use the first, set COTERIE_DATA={here.parent}; once its runs have ended, delete it",
+    )
+
+
+def _resolve_in(
+    command_line: Mapping[str, object],
+    environ: Mapping[str, str],
+    directory: Path,
+    *,
+    app: Extensible | None,
+    extensions: Sequence[type[Extension]],
+    strict: bool,
+    is_elsewhere: bool = False,
+) -> tuple[NodeConfig, list[Setting]]:
+    """Do the work of `resolve`. If `directory` `is_elsewhere`, its relative paths begin there."""
+    path = directory / CONFIG_FILE
     options = all_options(extensions)
     for name, value in command_line.items():
         if value is not None and name not in options:
@@ -113,6 +161,8 @@ def resolve(
         own = _find(OPTIONS["engine"], command_line, environ, table, path, prefix=app_variable(app.name, ""))
         if own.value:
             settings["engine"] = own
+    if is_elsewhere:
+        settings = {name: _anchored(setting, directory) for name, setting in settings.items()}
     try:
         added = tuple(_build(kind, settings, file, path) for kind in settings_of(extensions))
         for name, value in (pair for each in added for pair in each.node_defaults().items()):
@@ -123,6 +173,20 @@ def resolve(
     except InvalidConfiguration as error:
         raise _with_sources(error, settings) from error
     return config, list(settings.values())
+
+
+def _anchored(setting: Setting, home: Path) -> Setting:
+    """Return a setting of the folder `home` with the path that it would mean in that folder."""
+    value = setting.value
+    if not value or setting.source.startswith(("command line", "environment")):
+        return setting
+    if setting.option.metavar in {"DIR", "FILE"} and not value.startswith("~"):
+        value = str(home / value)
+    elif setting.option.url and value.startswith(SQLITE_URL):
+        file = value.removeprefix(SQLITE_URL)
+        if not file.startswith(("/", "~")):
+            value = f"{SQLITE_URL}{quote(str(home))}/{file}"
+    return Setting(setting.option, value, setting.source)
 
 
 def _check_removed_variables(environ: Mapping[str, str]) -> None:
@@ -193,6 +257,7 @@ def _secret_file(
     given: dict[str, object] = {
         key: environ[variable] for key in keys if (variable := prefix + key.upper()) in environ
     }
+    folder = Path() if given else path.parent
     given = given or {key: file[key] for key in keys if key in file}
     if len(given) > 1:
         raise InvalidConfiguration(f"{' and '.join(given)} are both set", hint="keep one")
@@ -201,7 +266,7 @@ def _secret_file(
     source = given[option.file_key]
     if type(source) is not str or not source:
         raise InvalidConfiguration(f"{option.file_key} must be text, and not empty")
-    return (path.parent / source).absolute()
+    return (folder / meant_path(source)).absolute()
 
 
 def _read_setting(option: Option, file: Path) -> str:
@@ -243,10 +308,14 @@ def read_file(
 ) -> Mapping[str, object]:
     """Read `coterie.toml` into a flat mapping. The gateway's remaining keys stay under `"gateway"`."""
     try:
-        content: dict[str, object] = msgspec.toml.decode(path.read_bytes().removeprefix(codecs.BOM_UTF8))
+        content: dict[str, object] = msgspec.toml.decode(path.read_text("utf-8-sig"))
     except FileNotFoundError:
         return {}
-    except (OSError, UnicodeDecodeError, msgspec.DecodeError) as error:
+    except UnicodeDecodeError as error:
+        raise InvalidConfiguration(
+            f"{path} cannot be read: it is not UTF-8", hint="save it as UTF-8"
+        ) from error
+    except (OSError, msgspec.DecodeError) as error:
         raise InvalidConfiguration(f"{path} cannot be read: {error}") from error
     places = _tables_by_key(extensions)
     tables = tuple(dict.fromkeys(filter(None, places.values())))

@@ -227,6 +227,8 @@ class EngineDescriptor(msgspec.Struct, frozen=True, kw_only=True):
     """Further URL schemes for the engine, for instance for TLS."""
     open: str = ""
     """Reference to an `OpenEngine` function. Empty if the engine has no Store or Log."""
+    open_persistent: str = ""
+    """Reference to an `OpenEngine` that also refuses a server which keeps no writes on disk, if one can."""
     describe: str = ""
     """Reference to a `DescribeEngine`, if `open` creates something on the server. `coterie check` uses it."""
     migrations: str = ""

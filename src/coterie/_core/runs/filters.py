@@ -154,10 +154,15 @@ class Filter(msgspec.Struct, frozen=True, kw_only=True):
         if encoded is None:
             return False
         arguments = msgspec.json.decode(encoded)
-        return all(_text_at(arguments, name) == text for name, text in self.arguments.items())
+        return all(_is_written_as(_value_at(arguments, name), text) for name, text in self.arguments.items())
 
 
-def _text_at(value: object, name: str) -> str | None:
+def _is_written_as(value: object, text: str) -> bool:
+    """Return whether a filter's text means `value`. People write a boolean as JSON or Python does."""
+    return _text_of(value) == (text.lower() if isinstance(value, bool) else text)
+
+
+def _value_at(value: object, name: str) -> object:
     for part in name.split("."):
         if isinstance(value, dict):
             value = value.get(part)
@@ -165,7 +170,7 @@ def _text_at(value: object, name: str) -> str | None:
             value = value[int(part)]
         else:
             return None
-    return _text_of(value)
+    return value
 
 
 def _text_of(value: object) -> str | None:

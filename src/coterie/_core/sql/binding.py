@@ -12,6 +12,8 @@ from ..effects.error_registry import ErrorRegistry
 from ..effects.stalls import mark_waiting_on
 from ..errors import Outcome, Unavailable
 from ..kernel.runtime import Runtime
+from ..ports.places import Place
+from ..storage.places import PlaceRecord
 from .connector import THE_DATABASE, Connector, Dialect, OwnSql, Sql, SqlResult
 from .engine_record import EngineIdentity, EngineRecord, engine_identity
 from .outbox import apply_row, is_plain_start, lane_of, time_in
@@ -63,6 +65,7 @@ class TablesBinding:
         self._bridged: set[asyncio.Task[Any]] = set()
         self._engine: EngineIdentity | None = None
         self._record = EngineRecord(connector, source)
+        self._place_record = PlaceRecord(runtime.ports.store, runtime.app.name, source.partition("/")[2])
         # Each test has a new engine, and may reuse its database.
         self._ignores_record = runtime.ports.is_for_tests
 
@@ -146,10 +149,30 @@ class TablesBinding:
         return await self._call_connected(read)
 
     async def claim_outbox(self) -> None:
-        """Record that this engine drains the outbox. Raises `InvalidConfiguration` if another one does."""
-        if not self._ignores_record:
-            engine = await self._identity()
-            await self._call_connected(lambda sql: self._record.claim(sql, engine))
+        """Record this engine in the database, and the database's place in the engine.
+
+        Raises `InvalidConfiguration` if either of them has recorded another.
+        """
+        if self._ignores_record:
+            return
+        self.check_place(await self.places())
+        engine = await self._identity()
+        await self._call_connected(lambda sql: self._record.claim(sql, engine))
+        claim = partial(self._record.claim_place, entropy=self.runtime.ports.entropy)
+        await self._place_record.claim(partial(self._call_connected, claim))
+
+    async def places(self) -> tuple[Place, Place] | None:
+        """Return the place that the engine has recorded for this database, if any, and its actual place."""
+        # In this order, because a database gets its id before the engine records that.
+        recorded = None if self._ignores_record else await self._place_record.read()
+        if recorded is None:
+            return None
+        return recorded, await self._call_connected(self._record.place)
+
+    def check_place(self, places: tuple[Place, Place] | None) -> None:
+        """Raise `InvalidConfiguration` if `places` shows that the engine works with another database."""
+        if places is not None:
+            self._place_record.check(*places)
 
     async def recorded_engine(self) -> EngineIdentity | None:
         """Return the engine that drains the outbox, if one is recorded."""

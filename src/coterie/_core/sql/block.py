@@ -127,13 +127,15 @@ async def _check_database(binding: TablesBinding) -> None:
 
 
 async def _check_callers_engine(binding: TablesBinding) -> None:
-    """Refuse a caller whose engine is not the recorded one, because no node would see the runs it starts.
+    """Refuse a caller whose engine and database do not belong together. Its runs would go astray.
 
     A caller can work without the database, so a record that cannot be read is no error.
     """
     try:
         async with asyncio.timeout(_CHECK_S):
             recorded = await binding.recorded_engine()
+            places = await binding.places()
     except CoterieError, TimeoutError:
         return
+    binding.check_place(places)
     await binding.check_engine(recorded)

@@ -3,6 +3,8 @@
 Two engines would each take some of the rows, and nobody would notice the tasks that went to the wrong one.
 An engine is known by a random identity in its Store, and not by its URL. So a new host name or password leads
 to the same engine, and a new SQLite file at the old path does not.
+
+A second row has the database's own random id, which is part of the place that the engine records.
 """
 
 import asyncio
@@ -14,6 +16,7 @@ from typing import NamedTuple
 from ..errors import Conflict, InvalidConfiguration
 from ..kernel.settings.config import app_variable
 from ..ports import Entropy, mask_url
+from ..ports.places import POSTGRES_PLACE, POSTGRES_SYSTEM, Place
 from ..ports.store import ABSENT, Check, Commit, Put, Store
 from .connector import Connector, Dialect, Sql
 
@@ -64,11 +67,12 @@ async def engine_identity(store: Store, app: str, url: str, entropy: Entropy) ->
 
 
 class EngineRecord:
-    """The row of one `source` in the table `coterie_engine`. Methods that take `sql` block."""
+    """The rows of one `source` in the table `coterie_engine`. Methods that take `sql` block."""
 
     def __init__(self, connector: Connector, source: str) -> None:
         self._connector = connector
         self._source = source
+        self._source_of_id = f"{source}/id"
 
     def read(self, sql: Sql) -> EngineIdentity | None:
         """Return the recorded engine, if there is one."""
@@ -92,21 +96,44 @@ class EngineRecord:
         own_variable = app_variable(self._source.partition("/")[0], "engine")
         raise InvalidConfiguration(
             message,
-            hint=f"set COTERIE_ENGINE to the first engine (for a cell, {own_variable}), or move its data "
-            "with `coterie data copy`; to abandon it and its unfinished runs, use "
-            "`coterie data reset-engine`",
+            hint="if this database is a copy, or to abandon the first engine and its unfinished runs, use "
+            "`coterie data reset-engine`; otherwise set COTERIE_ENGINE to the first engine (for a cell, "
+            f"{own_variable}), or move its data with `coterie data copy`",
         )
 
     def claim(self, sql: Sql, engine: EngineIdentity) -> None:
         """Record `engine` if none is recorded, and then `check` it. The primary key decides a race."""
         if self.read(sql) is None:
-            insert = "INSERT INTO coterie_engine (source, engine_id, url) VALUES (:source, :id, :url)"
-            if self._connector.dialect is Dialect.MYSQL:
-                insert += " ON DUPLICATE KEY UPDATE source = source"
-            else:
-                insert += " ON CONFLICT DO NOTHING"
-            sql.execute(insert, source=self._source, id=engine.id, url=engine.url)
+            self._insert_if_absent(sql, self._source, engine.id, engine.url)
         self.check(self.read(sql), engine)
+
+    def place(self, sql: Sql) -> Place:
+        """Return where this database lives. It has no id until `claim_place` has given it one."""
+        select = "SELECT engine_id FROM coterie_engine WHERE source = :source"
+        id_ = next((row[0] for row in sql.execute(select, source=self._source_of_id).rows), None)
+        if self._connector.dialect is Dialect.SQLITE:
+            return Place(id=id_)
+        if self._connector.dialect is Dialect.MYSQL:
+            return Place(id=id_, database=sql.execute("SELECT DATABASE()").rows[0][0])
+        [row] = sql.execute(POSTGRES_PLACE.format(table="coterie_step")).rows
+        system = sql.execute(POSTGRES_SYSTEM).rows[0][0] if row[-1] else None
+        return Place.on_postgres(row, system, id_)
+
+    def claim_place(self, sql: Sql, entropy: Entropy) -> Place:
+        """Give this database an id if it has none, and return its place."""
+        place = self.place(sql)
+        if place.id is not None:
+            return place
+        self._insert_if_absent(sql, self._source_of_id, entropy.secret(16).hex(), "")
+        return self.place(sql)
+
+    def _insert_if_absent(self, sql: Sql, source: str, id_: str, url: str) -> None:
+        insert = "INSERT INTO coterie_engine (source, engine_id, url) VALUES (:source, :id, :url)"
+        if self._connector.dialect is Dialect.MYSQL:
+            insert += " ON DUPLICATE KEY UPDATE source = source"
+        else:
+            insert += " ON CONFLICT DO NOTHING"
+        sql.execute(insert, source=source, id=id_, url=url)
 
     def check_move(self, sql: Sql, old: EngineIdentity, new: EngineIdentity) -> None:
         """Raise if a third engine is recorded. An interrupted copy may already have recorded `new`."""

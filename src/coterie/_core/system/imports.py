@@ -19,7 +19,23 @@ _OUR_PACKAGE = __name__.partition(".")[0]
 
 def is_installed(file: str) -> bool:
     """Return whether a file or folder belongs to a package that an installer has put there."""
-    return not {"site-packages", "dist-packages"}.isdisjoint(PurePath(file).parts)
+    return "-packages" in file and not {"site-packages", "dist-packages"}.isdisjoint(PurePath(file).parts)
+
+
+def is_own_module(name: str) -> bool:
+    """Return whether a loaded module has a file of the user's: not installed, nor Python's or Coterie's."""
+    if _package_of(name) in sys.stdlib_module_names or _package_of(name) == _OUR_PACKAGE:
+        return False
+    file = getattr(sys.modules.get(name), "__dict__", {}).get("__file__")
+    return isinstance(file, str) and not is_installed(file)
+
+
+def names_of(app: object, is_wanted: Callable[[str], bool]) -> Iterator[tuple[str, str]]:
+    """Yield the module and the name of each global variable that holds `app`, in the wanted modules."""
+    for module_name, module in sys.modules.copy().items():
+        if is_wanted(module_name):
+            variables = list(getattr(module, "__dict__", {}).items())
+            yield from ((module_name, name) for name, value in variables if value is app)
 
 
 def import_lazy_modules_until(is_found: Callable[[], object], likely_module: str) -> None:
@@ -71,5 +87,4 @@ def _is_of_program(app: object, package: str) -> bool:
     places = spec.submodule_search_locations or [spec.origin or ""]
     if not any(map(is_installed, places)):
         return True
-    modules = [module for name, module in sys.modules.copy().items() if _package_of(name) == package]
-    return any(value is app for module in modules for value in getattr(module, "__dict__", {}).values())
+    return any(names_of(app, lambda name: _package_of(name) == package))

@@ -1,17 +1,16 @@
-"""`coterie data`: move a stopped app to another engine."""
+"""`coterie data`: move a stopped app to another engine, and confirm a restore."""
 
 import time
 from typing import Annotated
 
 from coterie._core.concurrency.loops import run_async
-from coterie._core.sql.engine_record import EngineRecord, run_once
-from coterie._core.sql.tables import BaseTables
 
+from .. import reset
 from ..admin.registry import Cli
 from ..data import Copied, copy_data
 from .generator import CliProgram, command, confirm
 from .options import COPY_VARIABLE
-from .output import echo, pick
+from .output import echo, note, pick
 
 _PROGRESS_S = 2.0
 
@@ -26,9 +25,9 @@ def copy(
     """Copy the data of TARGET to the empty engine at URL, and verify the copy.
 
     First stop the nodes and all other programs that use the app. Unfinished runs, sleeps, schedules, maps and
-    events are copied, and the source is not changed. No node can start on the new engine until the copy is
-    complete. If the command is interrupted, run it again. Afterwards, the app's SQL databases accept only
-    the new engine.
+    events are copied. No node can start on the new engine until the copy is complete. If the command is
+    interrupted, run it again. Afterwards, the source keeps its data but refuses connections, and the app's
+    SQL databases accept only the new engine. `coterie data reset-engine` undoes both.
 
     Other users of the machine can see command lines, so pass URLs that contain a password in the environment:
     COTERIE_ENGINE for the source, and COTERIE_COPY_TO for URL.
@@ -55,11 +54,12 @@ def copy(
 
 @command("data reset-engine", acts=True)
 def reset_engine(program: CliProgram, *, yes: bool = False) -> None:
-    """Make the SQL databases of TARGET forget which engine drains their outbox.
+    """Confirm that the engine and the SQL databases of TARGET belong together, and replace any earlier ones.
 
-    Use this if that engine is lost, or in a copy of a database that gets its own engine. First stop the
-    nodes. The next node that starts records its engine. Unfinished runs stay behind in the old engine; to
-    keep them, use `coterie data copy` instead.
+    Use this after a restore or a move of either, to return to the source of `coterie data copy`, if the
+    engine is lost, or in a copy of a database that gets its own engine. First stop the nodes. The databases
+    forget their engine, and the next node that starts records its own. Unfinished runs stay behind in an
+    earlier engine; to keep them, use `coterie data copy` instead.
 
     Options:
         --yes: Do not ask for confirmation.
@@ -67,23 +67,32 @@ def reset_engine(program: CliProgram, *, yes: bool = False) -> None:
     Examples:
         coterie data reset-engine examples/fastapi_shop.py --yes
     """
-    records = {}
-    engines = {}
-    for tables in program.app.declared(BaseTables).values():
-        record = EngineRecord(tables._connector, tables._source)
-        engine = run_async(run_once(tables._connector, record.read))
-        if engine is not None:
-            records[tables._connector] = record
-            engines[tables._source] = engine.url
-    if not records:
-        program.report("No engine is recorded.", forgotten=engines)
-        return
-    urls = ", ".join(sorted(set(engines.values())))
     if not yes:
-        confirm(program, f"another engine will not continue the unfinished runs in {urls}")
-    for connector, record in records.items():
-        run_async(run_once(connector, record.delete))
-    program.report(f"Forgot {urls}. The next node records its own engine.", forgotten=engines)
+        planned = run_async(reset.reset_engine(program.app, program.config, apply=False))
+        if planned.writes:
+            confirm(program, _consequence_of(planned))
+    done = run_async(reset.reset_engine(program.app, program.config, apply=True))
+    if done.unreached is not None:
+        note(f"the engine was not opened, so no restore or move of it is confirmed: {done.unreached.message}")
+    program.report(_summary_of(done), **pick(done, "forgotten confirmed"))
+
+
+def _consequence_of(planned: reset.Reset) -> str:
+    if planned.confirmed:
+        return f"{'; '.join(planned.confirmed)}. Open runs continue here, even if they also run elsewhere"
+    return f"another engine will not continue the unfinished runs in {_urls_of(planned)}"
+
+
+def _summary_of(done: reset.Reset) -> str:
+    if done.confirmed:
+        return f"Confirmed: {'; '.join(done.confirmed)}."
+    if done.forgotten:
+        return f"Forgot {_urls_of(done)}. The next node records its own engine."
+    return "No engine is recorded, and there is no restore or move to confirm."
+
+
+def _urls_of(changes: reset.Reset) -> str:
+    return ", ".join(sorted(set(changes.forgotten.values())))
 
 
 def _in_words(amount: Copied) -> str:

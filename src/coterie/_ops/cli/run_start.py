@@ -19,7 +19,7 @@ from ..admin.runs import runs_of
 from ..admin.values import Json
 from .audit import audited
 from .generator import CliProgram, command
-from .output import echo, json_line, note, suggested, visible
+from .output import echo, json_line, note, visible
 
 _CHECK_NODES_S = 1.0
 
@@ -99,5 +99,6 @@ async def _wait(program: CliProgram, path: str, runtime: Runtime) -> tuple[RunDe
 
 
 def _note_no_node(program: CliProgram) -> None:
-    how = program.app.state(CommandLine).worker_command() or suggested("coterie run TARGET")
+    command_line = program.app.state(CommandLine)
+    how = command_line.worker_command() or command_line.suggest("coterie run TARGET")
     note(f"no node is running, so the run waits until you start one: {how}")

@@ -24,7 +24,7 @@ def named_program() -> str | None:
         file = "pyproject.toml"
         table = _read("pyproject.toml", "tool", "coterie")
         for key in table:
-            check_known(key, ["program"], f"[tool.coterie] in {file} has an unknown key {key!r}")
+            check_known(key, ["program", "races"], f"[tool.coterie] in {file} has an unknown key {key!r}")
     program = table.get("program")
     if program is None or (isinstance(program, str) and program and not program.startswith("-")):
         return program
@@ -36,6 +36,10 @@ def _read(file: str, *tables: str) -> dict[str, object]:
         found = tomllib.loads(Path(file).read_text("utf-8-sig"))
     except FileNotFoundError:
         return {}
+    except UnicodeDecodeError as error:
+        raise InvalidConfiguration(
+            f"{file} cannot be read: it is not UTF-8", hint="save it as UTF-8"
+        ) from error
     except (OSError, ValueError) as error:
         raise InvalidConfiguration(f"{file} cannot be read: {error}") from error
     for name in tables:

@@ -167,7 +167,7 @@ class Up:
         require_engine(self._app, config)
         url = config.store or config.engine_url(self._app.name)
         with suppress(Unavailable):  # The nodes wait for the engine, and say so.
-            await _check_engine(self._app, url, len(children))
+            await _check_engine(self._app, url, len(children), config.data_loss)
         title = f"{counted(len(children), 'node')} of {self._app.name} on {mask_url(url)}"
         if self._sources is not None:
             title += f"\nthey restart when a Python file in {self._sources.folder} changes"
@@ -210,9 +210,9 @@ class Up:
             await asyncio.gather(*reloading, return_exceptions=True)
 
 
-async def _check_engine(app: App, url: str, nodes: int) -> None:
+async def _check_engine(app: App, url: str, nodes: int, data_loss: str) -> None:
     """Open the engine up front, so that a problem with it is reported once instead of by every node."""
-    engine = await open_engine(url, clock=SystemClock(), entropy=SystemEntropy())
+    engine = await open_engine(url, clock=SystemClock(), entropy=SystemEntropy(), data_loss=data_loss)
     try:
         store = engine.store
         if nodes > 1 and store is not None and store.guarantees.scope < SharingScope.MACHINE:

@@ -12,6 +12,7 @@ ENGINE = EngineDescriptor(
     name="consul",
     aliases=("consuls",),
     open="coterie.engines.consul.engine:open_engine",
+    open_persistent="coterie.engines.consul.engine:open_persistent_engine",
     describe="coterie.engines.consul.engine:describe",
     guarantees="coterie.engines.consul.guarantees:CONFIGURATIONS",
 )

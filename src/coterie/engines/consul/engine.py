@@ -2,7 +2,9 @@
 
 from contextlib import aclosing
 
-from coterie.engines.api import Clock, Entropy, StoreGuarantees
+from coterie import Durability
+from coterie.engines.api import Clock, Entropy, StoreGuarantees, mask_url
+from coterie.errors import InvalidConfiguration
 
 from ..records import RecordEngine, RecordStore
 from ..records.requests import Requests
@@ -21,6 +23,17 @@ async def open_engine(url: str, *, clock: Clock, entropy: Entropy) -> RecordEngi
     store_guarantees, _ = await describe(url, entropy=entropy)
     server = Consul(config, entropy)
     return await RecordEngine.open(RecordStore(server, config, store_guarantees, entropy), server.prepare)
+
+
+async def open_persistent_engine(url: str, *, clock: Clock, entropy: Entropy) -> RecordEngine:
+    """Like `open_engine`, but raise `InvalidConfiguration` for a server that was started with `-dev`."""
+    store_guarantees, _ = await describe(url, entropy=entropy)
+    if store_guarantees.durability is Durability.NONE:
+        raise InvalidConfiguration(
+            f"{mask_url(url)} must keep its data on disk, but was started with -dev",
+            hint="start it with -data-dir instead; to accept the loss, set COTERIE_DATA_LOSS=accept",
+        )
+    return await open_engine(url, clock=clock, entropy=entropy)
 
 
 async def describe(url: str, *, entropy: Entropy) -> tuple[StoreGuarantees, None]:

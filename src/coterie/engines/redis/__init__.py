@@ -13,6 +13,7 @@ ENGINE = EngineDescriptor(
     name="redis",
     aliases=("rediss", "valkey", "valkeys"),
     open="coterie.engines.redis.engine:open_engine",
+    open_persistent="coterie.engines.redis.engine:open_persistent_engine",
     guarantees="coterie.engines.redis.guarantees:CONFIGURATIONS",
     requirement="coterie[redis]",
 )

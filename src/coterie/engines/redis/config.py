@@ -23,6 +23,8 @@ class RedisConfig(ClientConfig):
     database: int = 0
     prefix: Annotated[str, StringPattern(r"[^{}]+", "a string without braces")] = "coterie"
     """The namespace of all keys on the server. Programs that share data use the same prefix."""
+    needs_appendonly: bool = False
+    """Whether a server without an append-only file is refused."""
     connect_timeout_s: float = 5.0
     operation_timeout_s: float = 5.0
     """How long an operation waits for its answer before it fails."""

@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Iterable
 from contextlib import suppress
+from dataclasses import replace
 
 from coterie._core.concurrency.background import Background
 from coterie._core.ports.usage import Usage
@@ -101,3 +102,8 @@ async def open_engine(url: str, *, clock: Clock, entropy: Entropy) -> RedisEngin
         Unavailable: the server cannot be reached, or is a replica.
     """
     return await RedisEngine.open(RedisConfig.from_url(url), entropy)
+
+
+async def open_persistent_engine(url: str, *, clock: Clock, entropy: Entropy) -> RedisEngine:
+    """Like `open_engine`, but raise `InvalidConfiguration` for a server without an append-only file."""
+    return await RedisEngine.open(replace(RedisConfig.from_url(url), needs_appendonly=True), entropy)

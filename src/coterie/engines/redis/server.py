@@ -54,7 +54,7 @@ async def inspect(connection: Connection, config: RedisConfig) -> ServerFacts:
     """Check the server, and return its identity and durability. After a restart, extend its leases.
 
     Raises:
-        InvalidConfiguration: the server is too old, part of a cluster, or may evict entries.
+        InvalidConfiguration: the server is too old, part of a cluster, or may evict or forget entries.
         PermissionDenied: a right is missing.
         Unavailable: the server is a replica.
     """
@@ -81,6 +81,12 @@ async def inspect(connection: Connection, config: RedisConfig) -> ServerFacts:
         raise InvalidConfiguration(
             f"{config.server_name} has maxmemory-policy {policy}: it may evict acknowledged entries",
             hint="set maxmemory-policy to noeviction",
+        )
+    if config.needs_appendonly and facts.get("aof_enabled") == "0":
+        raise InvalidConfiguration(
+            f"{config.server_name} must have appendonly yes, but has appendonly no: a crash would lose "
+            "started tasks and other acknowledged writes",
+            hint="set appendonly yes and appendfsync always, or allow that with COTERIE_DATA_LOSS=accept",
         )
     await execute(connection, "EVAL", PROBE.text, 1, config.key_prefix)
     durability, notes = durability_of(settings, aof=facts.get("aof_enabled") == "1")

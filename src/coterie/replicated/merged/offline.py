@@ -23,6 +23,7 @@ from coterie._core.ports.entropy import Entropy
 from coterie._core.ports.log import Log, LogGuarantees
 from coterie._core.ports.participant import Branch, is_host
 from coterie._core.ports.store import ChangeBatch, Store, StoreGuarantees, Watch
+from coterie._core.system.paths import make_folder
 from coterie.errors import CoterieError, DeadlineExceeded, Outcome, Unavailable
 
 from .directories import replicas_directory
@@ -101,7 +102,7 @@ class OfflineStart:
     def _save(self, saved: _SavedGuarantees) -> None:
         temporary = self._path.with_suffix(f".{os.getpid()}")
         try:
-            temporary.parent.mkdir(0o700, parents=True, exist_ok=True)
+            make_folder(temporary.parent)
             with temporary.open("wb") as file:
                 file.write(msgspec.msgpack.encode(saved))
                 file.flush()

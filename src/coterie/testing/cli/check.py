@@ -15,7 +15,7 @@ import msgspec
 
 from coterie._core.concurrency.loops import run_async
 from coterie._core.node import App
-from coterie._core.system.imports import is_installed
+from coterie._core.system.imports import is_installed, names_of
 from coterie._core.tasks.workflow import declared_workflows
 from coterie._ops.cli import generator
 from coterie._ops.cli.generator import Terminal
@@ -81,9 +81,9 @@ def _compare(terminal: Terminal, target: str, against: str) -> NoReturn:
         after, _, _ = load(target, {})
         before = _load_old_project(target, against)
     else:
-        with _old_version(target, against) as old:
-            before = _load_isolated(old)
+        before, old_variables = _load_old(target, against)
         after, _, _ = load(target, {})
+        _check_distinct(against, old_variables & _variables_of(after))
     _check_types(after)
     changes = compare(before, after)
     if terminal.json:
@@ -97,6 +97,21 @@ def _compare(terminal: Terminal, target: str, against: str) -> NoReturn:
     sys.exit(0 if _all_compatible(changes) else 1)
 
 
+def _variables_of(app: App) -> set[tuple[Path, str]]:
+    """Return the file and the name of each global variable that holds `app`."""
+    files = ((vars(sys.modules[module]).get("__file__"), name) for module, name in names_of(app, bool))
+    return {(Path(file).resolve(), name) for file, name in files if file}
+
+
+def _check_distinct(against: str, shared: set[tuple[Path, str]]) -> None:
+    """Raise `InvalidArgument` if both versions have their app from the same variable of the same file."""
+    if shared:
+        raise InvalidArgument(
+            f"{against} must have its own copy of the app, but both versions load it from {min(shared)[0]}",
+            hint="use --against git:REVISION, or name a file in a complete copy of the old version",
+        )
+
+
 def _all_compatible(changes: list[DeclarationChange]) -> bool:
     return all(change.verdict is Compatibility.COMPATIBLE for change in changes)
 
@@ -107,10 +122,17 @@ def _old_version(target: str, against: str) -> Generator[str]:
     if not against.startswith(_REVISION):
         yield against
         return
+    with _old_revision(target, against) as (old_target, _, _):
+        yield old_target
+
+
+@contextlib.contextmanager
+def _old_revision(target: str, against: str) -> Generator[tuple[str, Path, Path]]:
+    """Yield the TARGET in a temporary copy of an old revision, the root of the repository, and the copy."""
     where, colon, attribute = target.partition(":")
     path = Path(where if where.endswith(".py") else f"{where.replace('.', '/')}.py").resolve()
     with _checked_out(path.parent, against) as (root, old):
-        yield f"{old / path.relative_to(root)}{colon}{attribute}"
+        yield f"{old / path.relative_to(root)}{colon}{attribute}", root, old
 
 
 @contextlib.contextmanager
@@ -152,16 +174,27 @@ def _git(folder: Path, *arguments: str) -> bytes:
         raise InvalidArgument(f"git failed: {error.stderr.decode(errors='replace').strip()}") from None
 
 
-def _load_isolated(target: str) -> App:
-    """Load an app, and then unload its modules, so that the next version imports its own copies."""
+def _load_old(target: str, against: str) -> tuple[App, set[tuple[Path, str]]]:
+    """Return the old version's app, and its `_variables_of`."""
+    if not against.startswith(_REVISION):
+        return _load_isolated(against, sys.path[:])
+    with _old_revision(target, against) as (old_target, root, old):
+        # The working tree may be on the path, as after `pip install -e`.
+        return _load_isolated(old_target, [_in_copy(each, root, old) for each in sys.path])
+
+
+def _load_isolated(target: str, folders: list[str]) -> tuple[App, set[tuple[Path, str]]]:
+    """Load an app from `folders`, and unload its modules, so that the next version imports its own copies."""
     known = set(sys.modules)
     path = sys.path[:]
+    sys.path[:] = folders
     app, _, _ = load(target, {})
+    variables = _variables_of(app)
     for name in sys.modules.keys() - known:
         if _is_user_module(name):
             del sys.modules[name]
     sys.path[:] = path
-    return app
+    return app, variables
 
 
 def _is_user_module(name: str) -> bool:

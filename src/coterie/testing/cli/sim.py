@@ -163,12 +163,12 @@ def _parse_replay(replay: str) -> tuple[int, Edits]:
     if not seed.isdecimal():
         raise InvalidArgument(f"invalid universe {replay!r}", hint="write SEED, or SEED:FILE")
     try:
-        text = Path(file).read_text() if file else "{}"
+        text = Path(file).read_text("utf-8-sig") if file else "{}"
     except OSError as error:
         raise InvalidArgument(f"the edits in {file} cannot be read: {error.strerror}") from error
     except UnicodeDecodeError as error:
         raise InvalidArgument(
-            f"{file} must be a text file with edits of the recorded choices, as `coterie sim` writes them"
+            f"{file} must be UTF-8 text with edits of the recorded choices, as `coterie sim` writes them"
         ) from error
     return int(seed), Edits.from_json(text)
 

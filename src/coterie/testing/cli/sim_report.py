@@ -13,6 +13,7 @@ from typing import Any
 from rich.progress import BarColumn, MofNCompleteColumn, TextColumn, TimeElapsedColumn
 from rich.progress import Progress as ProgressBar
 
+from coterie._core.system.paths import make_folder
 from coterie._ops.cli.output import console, print_json, print_styled
 
 from ..simulation import Result
@@ -282,7 +283,7 @@ def _writes(result: Result) -> list[dict[str, object]]:
 def save(target: str, trial: Trial, finding: ShrunkFailure) -> dict[str, str]:
     """Write a simulation's diagram and replay file. Return the diagram's path and the replay command."""
     result = finding.result
-    _FOLDER.mkdir(parents=True, exist_ok=True)
+    make_folder(_FOLDER)
     stem = f"{trial.app.partition(':')[0].rpartition('.')[2]}-{result.seed}"
     diagram = _FOLDER / f"{stem}.html"
     words = ["coterie", "sim", target, *_options(trial), "--replay"]

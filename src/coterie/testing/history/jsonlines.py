@@ -34,11 +34,10 @@ def read_history(path: str | Path) -> History:
 
 def decode_history(data: bytes | str, *, source: str = "history") -> History:
     """Return the history that JSON lines hold. Raises `InvalidArgument` as `read_history` does."""
-    if isinstance(data, str):
-        data = data.encode()
+    data = _without_byte_order_mark(data.encode() if isinstance(data, str) else data, source)
     try:
         operations = _decoder.decode_lines(data)
-    except msgspec.DecodeError, UnicodeDecodeError:
+    except msgspec.DecodeError:
         # Decode again line by line below: the quick way does not say which line is wrong.
         operations = None
     lines = data.splitlines()
@@ -49,10 +48,18 @@ def decode_history(data: bytes | str, *, source: str = "history") -> History:
     return History(records, source=source, lines=[number for number, _ in numbered])
 
 
+def _without_byte_order_mark(data: bytes, source: str) -> bytes:
+    try:
+        return data.decode("utf-8-sig").encode()
+    except UnicodeDecodeError as error:
+        line = data.count(b"\n", 0, error.start) + 1
+        raise InvalidArgument(f"{source}, line {line}: it is not UTF-8", hint="save it as UTF-8") from error
+
+
 def _decode_line(line: bytes, number: int, source: str) -> HistoryRecord:
     try:
         return _decoder.decode(line)
-    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+    except msgspec.DecodeError as error:
         raise InvalidArgument(f"{source}, line {number}: {error}", hint=_EXPECTED) from error
 
 

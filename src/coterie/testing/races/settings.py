@@ -46,8 +46,12 @@ def read_settings(folder: Path) -> Settings:
 
 def _read_table(path: Path) -> _Table:
     try:
-        document = tomllib.loads(path.read_text(encoding="utf-8"))
+        document = tomllib.loads(path.read_text("utf-8-sig"))
         return msgspec.convert(document.get("tool", {}).get("coterie", {}).get("races", {}), _Table)
+    except UnicodeDecodeError:
+        raise InvalidConfiguration(
+            f"{path} cannot be read: it is not UTF-8", hint="save it as UTF-8"
+        ) from None
     except (tomllib.TOMLDecodeError, msgspec.ValidationError) as error:
         raise InvalidConfiguration(
             f"[tool.coterie.races] in {path} cannot be read: {error}",

@@ -9,6 +9,7 @@ from typing import Any
 from ...errors import CorruptData, Outcome, Unavailable
 from ...ports.clock import Clock
 from ...ports.entropy import Entropy
+from ...ports.places import POSTGRES_PLACE, POSTGRES_SYSTEM, Place
 from ...ports.run_table import RunTable
 from ...ports.store import StoreGuarantees
 from ...ports.usage import ConnectionUsage, Usage
@@ -56,6 +57,12 @@ class PostgresEngine:
         """See `HasClock`."""
         [[seconds]] = await self.database.query("SELECT date_part('epoch', clock_timestamp())")
         return float(seconds)
+
+    async def place(self) -> Place:
+        """See `HasPlace`."""
+        [row] = await self.database.query(POSTGRES_PLACE.format(table="coterie.kv"))
+        system = (await self.database.query(POSTGRES_SYSTEM))[0][0] if row[-1] else None
+        return Place.on_postgres(row, system)
 
     async def check_sequences(self) -> None:
         """See `HasSequences`. A sample of the rows keeps this cheap."""

@@ -14,9 +14,8 @@ from ...ports.fingerprints import COMPARED_CHARS, HTTP_STATUS, ID, MAX_FINGERPRI
 from ...ports.run_table import RowFilter
 
 _HAS_ERROR_TYPE = "right('.builtins.' || error_type, length({0}::text) + 1) = '.' || {0}"
-_HAS_ARGUMENT = (
-    "arguments #>> {0}::text[] = {1} AND jsonb_typeof(arguments #> {0}) NOT IN ('array', 'object')"
-)
+_HAS_ARGUMENT = """arguments #>> {0}::text[] = CASE jsonb_typeof(arguments #> {0})
+  WHEN 'boolean' THEN lower({1}::text) WHEN 'string' THEN {1} WHEN 'number' THEN {1} END"""
 _START = f'left(error_message COLLATE "C", {COMPARED_CHARS})'
 # Looking for the code first takes a third of the time.
 _PATTERN = f"""concat(regexp_replace({_START}, '{ID}', '*', 'g'),

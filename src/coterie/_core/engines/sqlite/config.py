@@ -9,6 +9,7 @@ import msgspec
 from ...errors import InvalidConfiguration
 from ...ports.engine import mask_url
 from ...ranges import check_fields
+from ...system.paths import meant_path
 from ..common.urls import as_fields, options_of, split_url
 
 
@@ -58,4 +59,4 @@ class SqliteConfig(msgspec.Struct, frozen=True, kw_only=True):
                 hint="use the engine memory: for data that may be lost",
             )
         options = {name: text.lower() for name, text in options_of(parts, ["synchronous"]).items()}
-        return cls(path=Path(path[1:]), **as_fields(cls, options))
+        return cls(path=Path(meant_path(path[1:])), **as_fields(cls, options))

@@ -13,6 +13,7 @@ from ...concurrency.background import Background
 from ...errors import CoterieError, InvalidConfiguration, Outcome, Unavailable
 from ...ports.clock import Clock
 from ...ports.entropy import Entropy
+from ...system.paths import make_folder
 from ..common.shared import engine_closed
 from .batch import Applied
 from .config import SqliteConfig
@@ -20,7 +21,7 @@ from .follower import Follower
 from .lock import WriterLock
 from .notifier import Notifier
 from .operations import Operation, Result, overloaded, resolve
-from .schema import OpenFile, make_folder
+from .schema import OpenFile
 from .writer_thread import WriterThread
 
 _log = logging.getLogger("coterie.sqlite")

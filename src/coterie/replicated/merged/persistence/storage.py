@@ -14,6 +14,7 @@ from coterie._core.codec.values import ENCODER
 from coterie._core.concurrency.forks import keep_from_children, return_to_children
 from coterie._core.concurrency.threads import run_in_own_thread
 from coterie._core.ports.entropy import Entropy
+from coterie._core.system.paths import make_folder
 from coterie.errors import AlreadyExists, CorruptData, InvalidConfiguration, Outcome, Unavailable
 
 from ..state.durable import Durable, SharedDirectory
@@ -73,7 +74,7 @@ class Storage[D: Durable]:
 
     async def _claim(self) -> None:
         self._unlock()
-        self.directory.mkdir(0o700, parents=True, exist_ok=True)
+        make_folder(self.directory)
         try:
             self._lock = _lock(self.directory)
         except BlockingIOError:  # Perhaps a neighbour is only checking whether it is in use.

@@ -33,6 +33,7 @@ from typing import Any
 
 from coterie._core.codec.annotations import signature_of
 from coterie._core.node import App
+from coterie._core.system.paths import make_folder
 from coterie.errors import InvalidArgument
 
 from ..diagram import render
@@ -261,7 +262,7 @@ def _under_hypothesis() -> bool:
 
 
 def _write_diagram(result: Result, spec: _Spec) -> Path:
-    _FOLDER.mkdir(parents=True, exist_ok=True)
+    make_folder(_FOLDER)
     path = _FOLDER / f"{spec.test.__name__}-{result.seed}.html"
     path.write_text(render(result, title=f"{spec.test.__qualname__}, universe {result.seed}"))
     return path
