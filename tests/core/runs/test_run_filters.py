@@ -27,7 +27,7 @@ from coterie.errors import InvalidArgument
 app = App("shop")
 
 TEXTS = ["a", "A", "a-b", "a/b", "ä", "%", "_", "\\", '"', "'; --", "coterie.", "$1", "{0}", "2F", "NULL"]
-VALUES = [*TEXTS, 42, "42", -1, 0.5, 2.0, 1e16, 1e-7, True, "true"]
+VALUES = [*TEXTS, 42, "42", -1, 0.5, 2.0, 1e16, 1e-7, True, "true", "True"]
 STATUSES = ["queued", "running", "retrying", "done", "failed"]
 TIMES = [100, 100.25, 101, 102]
 
@@ -84,7 +84,8 @@ class Run:
         return bool(self.error_type) and name in {"", self.error_type} and text in str(self.error)
 
     def _has_argument(self, name: str, value: object) -> bool:
-        return name in {"value", "order.items.0", "order.items.-1"} and as_text(value) == as_text(self.value)
+        text = as_text(value).lower() if isinstance(self.value, bool) else as_text(value)
+        return name in {"value", "order.items.0", "order.items.-1"} and text == as_text(self.value)
 
     def record(self) -> RunRecord:
         arguments = {"value": self.value, "order": {"items": [self.value]}, "empty": [], "nul": "\0"}

@@ -95,7 +95,7 @@ async def test_a_node_stops_draining_once_another_engine_is_recorded(shop: Shop)
         first = await call("start", task)
         await call("commit")
         await first.result()
-        shop.sql("UPDATE coterie_engine SET engine_id = 'other'")
+        shop.sql("UPDATE coterie_engine SET engine_id = 'other' WHERE source = 'shop/main'")
         second = await call("start", task)
         await call("commit")
         await asyncio.sleep(0.3)
@@ -103,7 +103,7 @@ async def test_a_node_stops_draining_once_another_engine_is_recorded(shop: Shop)
             await second.cancel()
     async with shop.running():  # A test cluster ignores the record.
         await second.result()
-    assert shop.sql("SELECT engine_id FROM coterie_engine") == ["other"]
+    assert shop.sql("SELECT engine_id FROM coterie_engine WHERE source = 'shop/main'") == ["other"]
 
 
 PROGRAM = """
@@ -128,15 +128,15 @@ async def test_the_data_commands_move_and_reset_the_record(shop: Shop) -> None:
     copied = await data("copy", "recorded.py", new, "--engine", old)
     assert copied.returncode == 0, copied.stderr
     stale = await data("copy", "recorded.py", "sqlite:///third.db", "--engine", old)
-    assert "belongs to the engine" in stale.stderr
+    assert f"moved from this engine to {new}" in stale.stderr
     unconfirmed = await data("reset-engine", "recorded.py")
     assert "--yes" in unconfirmed.stderr
     with pytest.raises(InvalidConfiguration, match=f"belongs to the engine {new}"):
-        await start_and_stop(shop.app, old)
+        await start_and_stop(shop.app, "sqlite:///empty.db")
     await start_and_stop(shop.app, new)
     reset = await data("reset-engine", "recorded.py", "--yes", "--json")
-    assert reset.json == {"forgotten": {"shop/main": new}}
-    await start_and_stop(shop.app, old)
+    assert reset.json == {"forgotten": {"shop/main": new}, "confirmed": []}
+    await start_and_stop(shop.app, "sqlite:///empty.db")
 
 
 async def test_a_database_on_a_server_needs_a_named_engine() -> None:

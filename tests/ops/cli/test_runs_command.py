@@ -299,8 +299,10 @@ def test_exported_runs_are_replayed(run: Run) -> None:
     target = "flows_for_commands.py"
     settle(5, 13, 500)
     file = Path("runs.json")
-    file.write_text(run("export", target))
-    assert file.read_text() == run("export", target)
+    exported = coterie("runs", "export", target)
+    assert "left out 1 of the parked runs, such as buy/13" in exported.stderr
+    file.write_text(exported.stdout)
+    assert coterie("runs", "export", target).stdout == exported.stdout
     assert run("replay", target, "runs.json") == "2 of 2 recorded runs can continue with this code.\n"
     file.write_text(run("export", target, "buy/13"))
     (problem,) = run("replay", target, "runs.json", "--json", fails=1)["problems"].items()

@@ -147,6 +147,8 @@ def _resolve_in(
 ) -> tuple[NodeConfig, list[Setting]]:
     """Do the work of `resolve`. If `directory` `is_elsewhere`, its relative paths begin there."""
     path = directory / CONFIG_FILE
+    if is_elsewhere:
+        environ = _with_absolute_files(environ)
     options = all_options(extensions)
     for name, value in command_line.items():
         if value is not None and name not in options:
@@ -173,6 +175,13 @@ def _resolve_in(
     except InvalidConfiguration as error:
         raise _with_sources(error, settings) from error
     return config, list(settings.values())
+
+
+def _with_absolute_files(environ: Mapping[str, str]) -> Mapping[str, str]:
+    """Return variables in which those such as `COTERIE_ENGINE_FILE` still begin in the current folder."""
+    names = [name for name in environ if name.startswith("COTERIE_") and name.endswith("_FILE")]
+    files = {name: str(Path(meant_path(environ[name])).absolute()) for name in names if environ[name]}
+    return {**environ, **files}
 
 
 def _anchored(setting: Setting, home: Path) -> Setting:
@@ -257,7 +266,6 @@ def _secret_file(
     given: dict[str, object] = {
         key: environ[variable] for key in keys if (variable := prefix + key.upper()) in environ
     }
-    folder = Path() if given else path.parent
     given = given or {key: file[key] for key in keys if key in file}
     if len(given) > 1:
         raise InvalidConfiguration(f"{' and '.join(given)} are both set", hint="keep one")
@@ -266,7 +274,7 @@ def _secret_file(
     source = given[option.file_key]
     if type(source) is not str or not source:
         raise InvalidConfiguration(f"{option.file_key} must be text, and not empty")
-    return (folder / meant_path(source)).absolute()
+    return (path.parent / meant_path(source)).absolute()
 
 
 def _read_setting(option: Option, file: Path) -> str:

@@ -73,8 +73,6 @@ def command(file: str, model: str, pairs: tuple[str, ...], json_: bool) -> None:
     """
     options = dict(_parse_option(pair) for pair in pairs)
     history = decode_history(sys.stdin.buffer.read(), source="-") if file == "-" else read_history(file)
-    if not len(history):
-        raise InvalidArgument(f"{file} has no operations to check")
     verdict = check(history, model, **options)
     if json_:
         print_json(verdict.to_json(history))

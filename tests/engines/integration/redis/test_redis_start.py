@@ -162,7 +162,7 @@ async def test_an_app_that_declares_more_than_the_server_keeps_does_not_start() 
     app.map("ledger", int, durability=Durability.POWER_LOSS)
     for settings in ({"appendfsync": "everysec"}, {"appendonly": "no"}, {"appendfsync": "always"}):
         async with lab.start("valkey", settings=settings) as cluster:
-            node = Node(app, NodeConfig(engine=cluster.url, http="off"))
+            node = Node(app, NodeConfig(engine=cluster.url, http="off", data_loss="accept"))
             if "always" in settings.values():
                 await node.start()
             else:

@@ -15,6 +15,7 @@ from pathlib import Path
 
 import httpx
 import pytest
+from commands import coterie
 from lab import servers as lab
 from redis.asyncio import Redis
 from requirements import not_tested
@@ -93,6 +94,8 @@ async def test_a_postgres_backup_can_be_restored(tmp_path: Path) -> None:
         await run("pg_dump", old, tmp_path)
     async with lab.start("postgres") as new:
         await run("pg_restore", new, tmp_path)
+        confirm = "data", "reset-engine", __file__, "--yes", "--engine", new.url
+        assert (await asyncio.to_thread(coterie, *confirm)).returncode == 0
         async with transferring(new.url) as after:
             assert after > before
 

@@ -182,6 +182,7 @@ async def test_events_in_an_engine_of_their_own_stay_there(shop: Any) -> None:
         await shop.stock.put("tea", 1)
         await shop.sales.publish(7)
     assert (await copy_data(shop.app, config, NEW)).events == 0
+    config = NodeConfig(engine=NEW, events=config.events)
     assert (
         await copy_data(shop.app, config, "sqlite:///third.db", events_to="sqlite:///third.db")
     ).events == 1
