@@ -16,7 +16,11 @@ notes = app.map("notes", str)
 @app.task
 def greet(name: str, loudly: bool = False) -> None: ...
 """
-HISTORY = '{"process":0,"type":"invoke","f":"read","key":"é"}\n{"process":0,"type":"ok","f":"read","key":"é"}'
+HISTORY = "".join(
+    f'{{"process":0,"type":"{kind}","f":"{action}","value":"é"}}\n'
+    for action in ("write", "read")
+    for kind in ("invoke", "ok")
+)
 FILES = {
     "coterie.toml": ('# é\nprogram = "greeter.py"\n', "runs"),
     "pyproject.toml": ('# é\n[tool.coterie]\nprogram = "greeter.py"\n[tool.coterie.races]\n', "runs"),
