@@ -8,7 +8,8 @@ An operator's request passes through these parts:
     reports     answers requests about health and errors on each node
 
 `node` adds the listeners, metrics and reports to a node, and `mount.py` runs a node inside the application's
-own ASGI server. `data.py` copies an app's data to another engine, and `html` builds simple pages.
+own ASGI server. `data.py` copies an app's data to another engine, `reset.py` confirms a restore, and `html`
+builds simple pages.
 
 Start reading at `admin/registry.py`.
 """

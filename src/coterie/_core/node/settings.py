@@ -19,8 +19,8 @@ from ..errors import InvalidConfiguration
 from ..kernel.secrets import read_secret
 from ..kernel.settings.config import (
     CONFIG_FILE,
+    FILE_URL,
     OPTIONS,
-    SQLITE_URL,
     NodeConfig,
     Option,
     Settings,
@@ -191,10 +191,10 @@ def _anchored(setting: Setting, home: Path) -> Setting:
         return setting
     if setting.option.metavar in {"DIR", "FILE"} and not value.startswith("~"):
         value = str(home / value)
-    elif setting.option.url and value.startswith(SQLITE_URL):
-        file = value.removeprefix(SQLITE_URL)
+    elif setting.option.url and value.startswith(FILE_URL):
+        file = value.removeprefix(FILE_URL)
         if not file.startswith(("/", "~")):
-            value = f"{SQLITE_URL}{quote(str(home))}/{file}"
+            value = f"{FILE_URL}{quote(str(home))}/{file}"
     return Setting(setting.option, value, setting.source)
 
 

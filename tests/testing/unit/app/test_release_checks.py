@@ -56,7 +56,7 @@ def write_package(folder: str, kind: str) -> None:
 def check(target: str, against: str, *, installed: str = "") -> tuple[int, str]:
     """Run the check in a process of its own, in which the folder `installed` is on the path."""
     path = os.pathsep.join(filter(None, (installed, os.environ.get("PYTHONPATH"))))
-    command = [sys.executable, "-m", "coterie", "check", target, "--against", against]
+    command = [sys.executable, "-P", "-m", "coterie", "check", target, "--against", against]
     ran = subprocess.run(command, env=os.environ | {"PYTHONPATH": path}, capture_output=True, check=False)
     return ran.returncode, (ran.stdout + ran.stderr).decode()
 
