@@ -14,7 +14,17 @@ from coterie._ops.cli.main import _cli
 from coterie._ops.http.config import GatewayConfig
 
 PAGE = (Path(__file__).parents[3] / "docs/reference/configuration.md").read_text()
-CLUSTER = {"engine", "store", "events", "data", "cluster_key", "certificates", "tls", "tls_members"}
+CLUSTER = {
+    "engine",
+    "store",
+    "events",
+    "data",
+    "data_loss",
+    "cluster_key",
+    "certificates",
+    "tls",
+    "tls_members",
+}
 TAKES = {
     "run": set(OPTIONS),
     "config list": set(OPTIONS),
@@ -77,7 +87,7 @@ def test_each_setting_can_be_given_in_each_place(tmp_path: Path) -> None:
     values = {
         "name": "n", "engine": "sqlite:///a.db", "store": "sqlite:///b.db", "events": "sqlite:///c.db",
         "certificates": "c", "tls": "always",
-        "tls_members": "m",
+        "tls_members": "m", "data_loss": "accept",
         "listen": "127.0.0.1:1", "http": "[::1]:2", "data": "d", "cluster_key": "k" * 16, "http_token": "t",
         "lease_s": 7.0, "gossip_s": 0.25, "drain_s": 8.0, "keep_runs_s": 7200.0,
         "queues": "default", "threads": 3, "processes": 2,

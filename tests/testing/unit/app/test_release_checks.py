@@ -48,9 +48,9 @@ def _in_an_empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None
 
 
 def write_package(folder: str, kind: str) -> None:
-    Path(folder, "billing").mkdir(parents=True, exist_ok=True)
-    Path(folder, "billing/__init__.py").touch()
-    Path(folder, "billing/jobs.py").write_text(BILLING.format(kind))
+    Path(folder, "billed_shop").mkdir(parents=True, exist_ok=True)
+    Path(folder, "billed_shop/__init__.py").touch()
+    Path(folder, "billed_shop/jobs.py").write_text(BILLING.format(kind))
 
 
 def check(target: str, against: str, *, installed: str = "") -> tuple[int, str]:
@@ -65,7 +65,7 @@ def check(target: str, against: str, *, installed: str = "") -> tuple[int, str]:
 def test_a_package_in_the_current_folder_is_compared_with_its_old_version() -> None:
     write_package("old", "int")
     write_package(".", "str")
-    status, output = check("billing/jobs.py", "old/billing/jobs.py")
+    status, output = check("billed_shop/jobs.py", "old/billed_shop/jobs.py")
     assert (status, "breaks" in output) == (1, True)
 
 
@@ -73,7 +73,7 @@ def test_a_package_in_the_current_folder_is_compared_with_its_old_version() -> N
 def test_an_old_version_does_not_import_the_installed_new_one() -> None:
     write_package("src", "int")
     for file in ("main.py", "old_main.py"):
-        Path(file).write_text("from billing.jobs import app\n")
+        Path(file).write_text("from billed_shop.jobs import app\n")
     for words in ("init", "add .", "-c user.name=a -c user.email=a@example.com commit -m old"):
         subprocess.run(["git", *words.split()], capture_output=True, check=True)
     write_package("src", "bytes")
@@ -88,11 +88,11 @@ def test_a_target_is_not_loaded_from_another_file(monkeypatch: pytest.MonkeyPatc
     write_package("one", "int")
     write_package("two", "str")
     try:
-        load_app("one/billing/jobs.py")
+        load_app("one/billed_shop/jobs.py")
         with pytest.raises(InvalidConfiguration, match=r"must come from two/.*was loaded from .*/one/"):
-            load_app("two/billing/jobs.py")
+            load_app("two/billed_shop/jobs.py")
     finally:
-        del sys.modules["billing"], sys.modules["billing.jobs"]
+        del sys.modules["billed_shop"], sys.modules["billed_shop.jobs"]
 
 
 async def test_an_export_has_all_runs_that_have_begun_and_a_sample_of_the_backlog() -> None:
