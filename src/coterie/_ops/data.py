@@ -93,6 +93,7 @@ class _Data:
         after = ""
         limit = 100
         more = True
+        by_lease: dict[int, int] = {}
         while more:
             page = await self.store.scan(f"{self.app}/", after=after, limit=limit)
             for entry in page.entries:
@@ -100,6 +101,8 @@ class _Data:
                     continue
                 retentions = (block.retention_s(self.app, self._config, entry) for block in self._blocks)
                 kept_s = math.ceil(max(retentions)) if entry.lease else 0
+                if kept_s:  # A run's large values come after its record, and have the same lease.
+                    kept_s = by_lease[entry.lease] = max(kept_s, by_lease.get(entry.lease, 0))
                 if (kept_s or not entry.lease) and not is_engine_metadata(self.app, entry.key):
                     yield _Item(entry.key, entry.value, kept_s)
             if page.entries:

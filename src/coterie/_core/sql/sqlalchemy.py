@@ -20,7 +20,7 @@ from ..concurrency.hosts import connect_to_any
 from ..concurrency.patches import run_in_forked_children
 from ..concurrency.synchronous.forwarding import on_callers_loop
 from ..errors import InvalidArgument, InvalidConfiguration
-from .connector import AfterCommit, Connector, Dialect, Isolation, OwnSql, Sql, SqlResult, is_transient
+from .connector import AfterCommit, Connector, Dialect, Isolation, OwnSql, Probe, Sql, SqlResult, is_transient
 from .schema import TABLES
 from .sessions import Sessions, StepSession, asyncio_extension, is_same_database, note_error, step_of
 from .silence import (
@@ -31,7 +31,6 @@ from .silence import (
     with_connect_limits,
     with_handshake_timeout,
 )
-from .write_probe import WriteProbe
 
 _TYPES: dict[str, sa.types.TypeEngine[Any]] = {
     "serial": sa.BigInteger().with_variant(sa.Integer(), Dialect.SQLITE.name.lower()),
@@ -228,7 +227,7 @@ class _OwnConnection(_Connection):
         function: Callable[..., Any],
         args: Sequence[object],
         kwargs: dict[str, object],
-        probe: WriteProbe | None = None,
+        probe: Probe | None = None,
     ) -> Any:
         name = function.__name__
         if isinstance(self._sessions.bind(), sa.Connection):
@@ -253,7 +252,7 @@ class _OwnConnection(_Connection):
         self._connection.invalidate()
 
 
-def _show_statement(probe: WriteProbe, _connection: object, cursor: Any, statement: str, *_: object) -> None:
+def _show_statement(probe: Probe, _connection: object, cursor: Any, statement: str, *_: object) -> None:
     probe.add(statement, cursor.rowcount)
 
 

@@ -8,11 +8,14 @@ from ..kernel.declarations import Declarations
 from ..kernel.requirement import Requirement
 from ..kernel.runtime import Block, Runtime
 from ..kernel.settings.config import NodeConfig
+from ..ports.run_table import is_run_key
 from ..ports.store import Entry
 from ..ports.usage import Usage
 from ..processes import WorkerProgram, Workers
 from ..replay.definition import Definitions
 from ..runs.client import Runs, kept_s
+from ..runs.encoding import decode_readable
+from ..runs.expiry import usual_retention_s
 from ..runs.filters import Filter
 from ..runs.keys import RunKeys
 from ..runs.queues import OwnDeclarations
@@ -55,9 +58,10 @@ class WorkflowBlock(Block):
 
     @classmethod
     def retention_s(cls, app: str, config: NodeConfig, entry: Entry) -> float:
-        if entry.key.startswith(RunKeys(app).all):
-            return kept_s(config)
-        return 0.0
+        if not entry.key.startswith(RunKeys(app).all):
+            return 0.0
+        runs = decode_readable({entry.key: entry.value}) if is_run_key(entry.key) else []
+        return max([kept_s(config), *(usual_retention_s(config, run) for run in runs)])
 
     async def open(self) -> None:
         runtime = self.runtime

@@ -3,7 +3,7 @@
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
 import msgspec
 
@@ -17,11 +17,8 @@ from ..runs.causes import Cause
 from ..runs.journal import TASK_STEP, UNDO
 from ..runs.keys import RunKeys
 from ..runs.stalls import RunStalls
-from ..runs.state import RunRecord
+from ..runs.state import Parent, RunRecord
 from ..runs.writer import RunWriter
-
-if TYPE_CHECKING:
-    from .child_links import StaleLinks
 
 _WITHOUT_EFFECT = "_coterie_without_effect"
 
@@ -83,9 +80,8 @@ class RunOfStep(Protocol):
         """Return the arguments of a step and of the run, by name."""
         ...
 
-    @property
-    def stale_links(self) -> StaleLinks:
-        """Says which ids the run's children may take over."""
+    async def stale_link_of(self, path: str) -> Parent | None:
+        """See `StaleLinks.of`."""
         ...
 
     @property

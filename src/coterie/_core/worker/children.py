@@ -61,7 +61,7 @@ class ChildStep(StepKind):
         start = template.to_start(given.positional, given.keywords, awaited=True)
         start = replace(start, is_unique=not chosen.id, parent=Parent(parent.path, step.key + CHILD))
         if chosen.id and (parent.run.progress.retries or parent.run.is_child):
-            stale = await parent.retry_outages(partial(step.run.stale_links.of, start.path))
+            stale = await parent.retry_outages(partial(step.run.stale_link_of, start.path))
             start = replace(start, supersedes=stale)
         if step.key.endswith(UNDO):
             start = await parent.retry_outages(partial(with_key_of_step, parent.runs, start, step.step_key))

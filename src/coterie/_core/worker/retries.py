@@ -5,7 +5,7 @@ for after a run has failed, see `tasks/recovery.py`.
 """
 
 import logging
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from ..cluster.claims import Lost
 from ..effects import Again, Execution, RetryPolicy, is_outage
@@ -20,9 +20,6 @@ from ..tasks.running_step import StepKind
 from ..telemetry.logs import unexpected
 from .owned_run import OwnedRun
 from .reporting import format_error
-
-if TYPE_CHECKING:
-    from .attempt import OpenStep
 
 _log = logging.getLogger("coterie.workflows")
 
@@ -67,7 +64,16 @@ def failed_attempt(owned: OwnedRun, verdict: Again) -> FailedAttempt | None:
     return FailedAttempt(number, owned.runs.clock.time(), format_error(error), traceback)
 
 
-async def back_off(step: OpenStep, execution: Execution, verdict: Again) -> None:
+class _Retried(Protocol):
+    """What a backoff needs to know of an `OpenStep`."""
+
+    owned: OwnedRun
+    call: StepCall
+    name: str
+    failed_attempts: tuple[FailedAttempt, ...]
+
+
+async def back_off(step: _Retried, execution: Execution, verdict: Again) -> None:
     """Wait before the next attempt of a step or an undo.
 
     The step of a workflow waits in memory. A task waits in the engine, so this raises `RunSuspended` for it.

@@ -27,7 +27,7 @@ from coterie._core.tasks.signals import Signal
 from coterie._core.tasks.steps import named_arguments
 from coterie._core.telemetry.links import link_to_logs, link_to_trace
 from coterie._core.telemetry.logs import redact
-from coterie._core.telemetry.secrets import Secrets
+from coterie._core.telemetry.secrets import MASK, Secrets
 from coterie._core.telemetry.tracing import ids_in
 
 from .masking import masked
@@ -230,6 +230,12 @@ async def _read_values(runtime: Runtime, path: str) -> _Values:
         step_results=_step_results(runtime, steps, records, secrets),
         secrets=secrets,
     )
+
+
+async def shows_secrets(runtime: Runtime, path: str, plain: object) -> bool:
+    """Return whether plain data about a run contains something that the run's page would mask."""
+    secrets = (await _read_values(runtime, path)).secrets
+    return repr(masked(plain, secrets)).count(MASK) > repr(plain).count(MASK)
 
 
 def _known_codecs(versions: list[WorkflowDefinition[..., Any]], calls: Mapping[str, Recorded]) -> set[object]:

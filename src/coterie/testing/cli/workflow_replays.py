@@ -9,6 +9,7 @@ from itertools import chain
 from typing import Annotated, Unpack
 
 import click
+import msgspec
 from msgspec.structs import replace
 
 from coterie import App
@@ -19,6 +20,7 @@ from coterie._core.runs.search import checked_filter, find_runs
 from coterie._core.runs.state import ENDED, Status
 from coterie._core.runs.storage import PAGE
 from coterie._ops.admin.registry import Cli
+from coterie._ops.admin.run_details import shows_secrets
 from coterie._ops.admin.runs import FilterOptions, Paths, filter_in, runs_of
 from coterie._ops.admin.values import Limit
 from coterie._ops.cli.generator import CliProgram, command
@@ -40,6 +42,9 @@ def export(
     paths: Paths = (),
     *,
     limit: Annotated[Limit, Cli(most=math.inf, help="Export at most this many finished runs.")] = 100,
+    with_secrets: Annotated[
+        bool, Cli(help="Also export secrets and encrypted values, in plain text.")
+    ] = False,
     **options: Unpack[FilterOptions],
 ) -> None:
     """Print the recorded steps of runs as JSON, for `coterie runs replay` and for tests.
@@ -48,7 +53,8 @@ def export(
     that have not begun, it takes the ten oldest and ten newest of each task. Unless --status asks for them,
     it leaves out the parked runs that TARGET already cannot continue, and says so.
 
-    The output contains the runs' arguments and step results in plain text, even with a payload codec.
+    The output contains the runs' arguments and step results in plain text. So it is refused if they hold
+    secrets, or if the app has a payload codec, unless you pass --with-secrets.
 
     Examples:
         coterie runs export shop:app checkout/order-7 checkout/order-8 > tests/runs.json
@@ -66,9 +72,23 @@ def export(
             recorded = await _record_matching(runs, checked_filter(runs, given), limit)
         if not (paths or given.get("status")):
             recorded = await _without_broken(program.app, recorded)
+        if not with_secrets:
+            await _refuse_secrets(runtime, recorded)
         return RecordedRuns(app=runtime.app.name, runs=tuple(recorded))
 
     print_line(program.run(body).to_json().encode())
+
+
+async def _refuse_secrets(runtime: Runtime, recorded: list[RecordedRun]) -> None:
+    hint = "pass --with-secrets, and keep the file out of version control"
+    if recorded and runtime.app._payload_hook.is_active:
+        raise InvalidArgument("an export is plain text, but this app encodes its payloads", hint=hint)
+    for run in recorded:
+        with suppress(NotFound):
+            if await shows_secrets(runtime, run.run, msgspec.to_builtins(run)):
+                raise InvalidArgument(
+                    f"an export is plain text, but the run {run.run} has a secret", hint=hint
+                )
 
 
 async def _record_matching(runs: Runs, wanted: Filter, limit: int) -> list[RecordedRun]:

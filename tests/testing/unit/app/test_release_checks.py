@@ -125,3 +125,39 @@ def unbegun(runs: list[dict[str, object]]) -> list[dict[str, object]]:
 async def test_a_replay_of_no_files_is_no_pass() -> None:
     with pytest.raises(InvalidArgument, match="at least one file"):
         await replay_workflows(App("shop"), *Path().glob("*.json"))
+
+
+LOGINS = """
+from payload_codecs import Encrypting
+from pydantic import BaseModel, SecretStr
+
+from coterie import App
+
+app = App("shop", payload_codec={codec})
+
+class Card(BaseModel):
+    pin: SecretStr
+
+@app.task
+async def link({parameter}) -> None: ...
+"""
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize(
+    ("parameter", "arguments", "codec", "refusal"),
+    [
+        ("user: str", '{"user": "hunter22"}', None, ""),
+        ("api_key: str", '{"api_key": "hunter22"}', None, "has a secret"),
+        ("card: Card", '{"card": {"pin": "hunter22"}}', None, "has a secret"),
+        ("user: str", '{"user": "hunter22"}', "Encrypting()", "encodes its payloads"),
+    ],
+)
+def test_an_export_shows_secrets_only_on_request(parameter: str, arguments: str, codec, refusal: str) -> None:
+    target = f"logins_{parameter.partition(':')[0]}_{bool(codec)}.py"
+    Path(target).write_text(LOGINS.format(parameter=parameter, codec=codec))
+    coterie("runs", "start", target, "link", arguments)
+    exported = coterie("runs", "export", target)
+    assert refusal in exported.stderr
+    assert ("hunter22" in exported.stdout) == (not refusal)
+    assert "hunter22" in coterie("runs", "export", target, "--with-secrets").stdout
