@@ -81,7 +81,9 @@ async def test_the_runs_of_past_ticks_are_started_if_they_are_missing() -> None:
         await asyncio.sleep(2)
         written.clear()
         assert await daily.backfill(midnight - timedelta(days=5), midnight) == 5
-        assert await daily.backfill(midnight - timedelta(days=7), midnight) == 7
+        with pytest.raises(InvalidArgument, match="may have run already"):
+            await daily.backfill(midnight - timedelta(days=9), midnight)
+        assert await daily.backfill(midnight - timedelta(days=7), midnight, repeat=True) == 7
         await until(lambda: len(written) >= 7)
         await asyncio.sleep(2)
         assert len(set(written)) == len(written) == 7

@@ -20,7 +20,7 @@ from ..maps.draft import Draft
 from ..ports.store import ABSENT, ChangeBatch, version_of
 from ..runs.client import Runs
 from ..storage.reading import follow
-from .policy import Decided, ScheduleRecord, TickRecord, Wait, decide, read_record
+from .policy import Decided, ScheduleRecord, TickRecord, Wait, decide, has_times_of, read_record
 from .schedule import Schedule
 
 _log = logging.getLogger("coterie.schedules")
@@ -65,6 +65,8 @@ class ScheduleRunner:
         self._known_at = 0.0
         self._known_since_s = 0.0
         self._followed = False
+        self._up_since_s: float | None = self._boottime()
+        """None once the record has had this node's times, so that two releases do not keep rewriting it."""
 
     async def run(self) -> None:
         """Watch the schedule's record, and `compete`."""
@@ -112,6 +114,8 @@ class ScheduleRunner:
         self._record = record
         self._version = version
         self._changed_at = self._boottime()
+        if record is not None and has_times_of(self._schedule._timing, record):
+            self._up_since_s = None
         if record is not None and record.at != self._known_at:
             self._known_at = record.at
             self._known_since_s = self._changed_at
@@ -151,7 +155,8 @@ class ScheduleRunner:
         draft = Draft(self._runtime.ports.store)
         action = self._decide(record, now)
         if isinstance(action, Decided):
-            record = replace(action.record, at=now, node=self._runtime.name)
+            next_tick = self._schedule._timing.next_after(action.record.tick)
+            record = replace(action.record, at=now, node=self._runtime.name, next=next_tick)
             if action.tick is not None:
                 record = record.with_ticks(await self._schedule._draft_tick(draft, action.tick))
         assert record is not None  # noqa: S101 - a schedule without one is decided at once
@@ -210,6 +215,7 @@ class ScheduleRunner:
             node=self._runtime.name,
             known_s=self._boottime() - self._known_since_s,
             followed=self._followed,
+            up_since=None if self._up_since_s is None else now - (self._boottime() - self._up_since_s),
         )
 
 

@@ -53,14 +53,15 @@ def list_schedules(
 
 
 @command("schedules backfill", acts=True)
-def backfill(program: CliProgram, name: str, *, since: datetime, until: datetime) -> None:
+def backfill(
+    program: CliProgram, name: str, *, since: datetime, until: datetime, repeat: bool = False
+) -> None:
     """Start a run of the task or workflow NAME for each past tick that has no run.
-
-    Runs that finished more than a week ago have been discarded, so their ticks run again.
 
     Options:
         --since: The start of the period, in UTC (inclusive).
         --until: The end of the period, in UTC (exclusive).
+        --repeat: Also start ticks that are older than the retention of runs, although they may have run.
 
     Examples:
         coterie schedules backfill shop:app report --since 2026-12-01 --until 2026-12-08
@@ -68,7 +69,7 @@ def backfill(program: CliProgram, name: str, *, since: datetime, until: datetime
     times = since.replace(tzinfo=UTC), until.replace(tzinfo=UTC)
 
     async def start(runtime: Runtime) -> int:
-        return await (await find_schedule(runtime, name)).backfill(*times)
+        return await (await find_schedule(runtime, name)).backfill(*times, repeat=repeat)
 
     ticks = program.run(start)
     program.report(f"{name} has a run for each of these {ticks} ticks", schedule=name, ticks=ticks)

@@ -247,7 +247,7 @@ class BlockingSchedule(_Form):
         """Start one extra run now, even if the schedule is paused. Does not wait for the run."""
     def unpark(self, tick: float, how: Unparking = "retry") -> None:
         """Resolve a parked tick, identified by its time in seconds since 1970. Does not wait for the run."""
-    def backfill(self, since: datetime, until: datetime) -> int:
+    def backfill(self, since: datetime, until: datetime, *, repeat: bool = False) -> int:
         """Start the workflow for each tick from `since` up to, but excluding, `until` that has no run yet."""
 
 class BlockingStoredSchedule(BlockingSchedule):
