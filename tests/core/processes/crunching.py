@@ -100,3 +100,13 @@ def noted(file: str) -> None:
         print(step_key(), file=keys)
     if file.endswith("hang"):
         time.sleep(100)
+
+
+@app.task(process=True, retry=Retry(attempts=2, never=(KeyError,)))
+def fail(file: str) -> None:
+    """Add a line to a file, and raise the error that its name says."""
+    with Path(file).open("a") as calls:
+        print("called", file=calls)
+    errors = {"declared": TooBigError(7), "never": KeyError(), "retried": ValueError()}
+    if Path(file).name in errors:
+        raise errors[Path(file).name]

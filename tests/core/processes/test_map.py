@@ -4,7 +4,7 @@ import operator
 from pathlib import Path
 
 import pytest
-from crunching import app, filler, misbehave, noted, square
+from crunching import app, fail, filler, misbehave, noted, square
 
 from coterie import Workflow
 from coterie._core.tasks import chunks
@@ -32,6 +32,14 @@ async def test_only_the_bad_inputs_of_a_map_fail() -> None:
     for how, message in guilty.items():
         assert message in str(found.pop(how))
     assert found == {how: how.encode() for how in found}
+
+
+async def test_the_call_in_a_slice_counts_as_an_attempt(tmp_path: Path) -> None:
+    files = [tmp_path / name for name in ("first", "declared", "never", "retried", "last")]
+    async with Cluster(app, nodes=1, processes=1, lease_s=20):
+        found = [each async for each in (await fail.map([*map(str, files)], chunk=5)).results()]
+    assert [each is None for each in found] == [True, False, False, False, True]
+    assert [len(file.read_text().split()) for file in files] == [1, 1, 1, 2, 1]
 
 
 async def test_an_input_keeps_its_key_and_one_that_hangs_times_out(tmp_path: Path) -> None:

@@ -31,7 +31,7 @@ async def checks(cluster: Cluster) -> list[str]:
 
 
 @on_cluster(app, needs_virtual_time=True)
-async def test_a_failure_outlives_its_node_until_it_is_old(cluster: Cluster) -> None:
+async def test_a_failure_is_reported_until_somebody_resolves_it(cluster: Cluster) -> None:
     await bill.start()
     await asyncio.sleep(1)
     for _ in list(cluster.nodes):
@@ -39,6 +39,8 @@ async def test_a_failure_outlives_its_node_until_it_is_old(cluster: Cluster) -> 
         await cluster.kill(0)
     assert await checks(cluster) == ["runs_failing"]
     await asyncio.sleep(300)
+    assert await checks(cluster) == ["runs_unresolved"]
+    await app.runs(status="failed").delete()
     assert await checks(cluster) == []
 
 

@@ -103,8 +103,7 @@ class JobRequest(msgspec.Struct, frozen=True, array_like=True):
     first: int | None = None
     """The index of the first input, if `arguments` is a slice of a chunk.
 
-    The reply then holds the results of as many inputs as there was time for, and a flag that is False if the
-    worker stopped at an input that raised or took too long.
+    The reply's value is then a `SliceReply`.
     """
 
 
@@ -121,6 +120,14 @@ class JobReply(msgspec.Struct, frozen=True, array_like=True):
     """The result of `preserve_error` for the call's error."""
     classes: ErrorClasses = []
     """The classes by which `Retry` selects the call's error."""
+
+
+class SliceReply(msgspec.Struct, frozen=True, array_like=True):
+    """The encoded results of as many inputs of a slice as there was time for."""
+
+    results: list[msgspec.Raw]
+    failed: JobReply | None = None
+    """The outcome of the next input, if that raised or took too long."""
 
 
 def framed(message: object) -> bytes:

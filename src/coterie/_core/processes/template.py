@@ -22,13 +22,12 @@ from typing import NoReturn
 
 import msgspec
 
-from ..codec import ENCODER
 from ..concurrency.patches import run_in_forked_children
 from ..concurrency.synchronous import Presence
 from ..effects.error_registry import cut_traceback
 from ..effects.raised import preserve_error
 from ..effects.selection import classes_of
-from ..errors import InvalidArgument, NotRunning, TooLarge
+from ..errors import InvalidArgument, NotRunning, TimedOut, TooLarge
 from ..ports.bindings import Bindings
 from ..ports.context import CURRENT, Call, own_context
 from ..system import SystemClock
@@ -44,6 +43,7 @@ from .jobs import (
     Job,
     JobReply,
     JobRequest,
+    SliceReply,
     WorkerProgram,
     framed,
 )
@@ -155,21 +155,24 @@ def reply_to(
     try:
         with resumed(request.metadata.context), _limited(0 if is_simulated else job.memory_mb):
             if request.first is not None:
-                return JobReply(_call_each(job, request, request.first))
+                return JobReply(msgspec.msgpack.encode(_call_each(job, request, request.first, on_error)))
             given = msgspec.structs.asdict(job.declared.arguments.decode(request.arguments))
             return JobReply(_encoded(job, _managed(job)(**given)))
     except BaseException as error:  # noqa: BLE001 - even `sys.exit()` fails only the call
         cut_traceback(error)
         on_error(error)
-        sent = job.declared.errors.to_failure_with_traceback(error)
-        failure = sent.code, sent.message, sent.hint, sent.outcome, sent.traceback
-        return JobReply(
-            sent.detail,
-            failure,
-            is_last=isinstance(error, MemoryError),
-            preserved=preserve_error(error),
-            classes=classes_of(error),
-        )
+        return _failed(job, error)
+
+
+def _failed(job: Job, error: BaseException) -> JobReply:
+    sent = job.declared.errors.to_failure_with_traceback(error)
+    return JobReply(
+        sent.detail,
+        (sent.code, sent.message, sent.hint, sent.outcome, sent.traceback),
+        is_last=isinstance(error, MemoryError),
+        preserved=preserve_error(error),
+        classes=classes_of(error),
+    )
 
 
 def _limited(memory_mb: int) -> ExitStack:
@@ -193,11 +196,10 @@ def _managed(job: Job) -> Callable[..., object]:
     return lambda *args, **kwargs: own_context().run(call, *args, **kwargs)
 
 
-def _call_each(job: Job, request: JobRequest, first: int) -> bytes:
-    """Call the function for each input of a slice, and return the encoded results.
-
-    Stops at an input that raises or exceeds the timeout. The node then repeats that input as a step.
-    """
+def _call_each(
+    job: Job, request: JobRequest, first: int, on_error: Callable[[BaseException], object]
+) -> SliceReply:
+    """Call the function for each input of a slice, up to one that raises or exceeds the timeout."""
     function = _managed(job)
     call = CURRENT.get()
     step = request.step
@@ -214,16 +216,19 @@ def _call_each(job: Job, request: JobRequest, first: int) -> bytes:
             encoded = _encoded(job, function(value))
             ended = now()
             if ended - began > timeout_s:
-                return ENCODER.encode((results, False))
+                late = TimedOut(f"{job.declared.name} took more than its timeout_s of {timeout_s:g} s")
+                return SliceReply(results, _failed(job, late))
             results.append(msgspec.Raw(encoded))
             room = room - len(encoded)
             if room < 0 or ended > until:
                 break
     except MemoryError:  # The worker must be replaced.
         raise
-    except BaseException:  # noqa: BLE001 - as in `reply_to`
-        return ENCODER.encode((results, False))
-    return ENCODER.encode((results, True))
+    except BaseException as error:  # noqa: BLE001 - as in `reply_to`
+        cut_traceback(error)
+        on_error(error)
+        return SliceReply(results, _failed(job, error))
+    return SliceReply(results)
 
 
 def _encoded(job: Job, result: object) -> bytes:

@@ -2,9 +2,9 @@
 
 A chunk is a run of its task, so it is claimed, taken over, cancelled and retained like any other run. Each
 input is a step. That is too costly for a quick function, so a worker process gets a *slice* of inputs as one
-step: it works through the inputs until a second has passed or an input raises. An input that raises, and the
-inputs of a slice whose worker crashed or hung, are run again as separate steps, so that only the input at
-fault fails.
+step: it works through the inputs until a second has passed or an input raises. That input becomes a step,
+whose first attempt has already failed. The inputs of a slice whose worker crashed or hung are run again as
+separate steps, so that only the input at fault fails.
 """
 
 from collections.abc import Callable
@@ -13,7 +13,7 @@ from typing import Any, Protocol
 
 import msgspec
 
-from ..codec import UNENCODABLE, Codec, codec_for
+from ..codec import ENCODER, UNENCODABLE, Codec, codec_for
 from ..effects.error_registry import ErrorRegistry
 from ..effects.retry import Retry
 from ..errors import InvalidArgument, TooLarge
@@ -34,6 +34,9 @@ _MAX_BYTES = 32 * 1024 * 1024
 _MAX_TRACEBACKS = 10
 """How many failures in a chunk's result keep their traceback. The step records keep every traceback."""
 _BYTES = codec_for(bytes)
+
+type _Raised = dict[int, BaseException]
+"""The errors at which slices have stopped, by the index of their input, until its step has raised them."""
 
 
 class Outcomes[R](msgspec.Struct):
@@ -88,16 +91,17 @@ class Chunks(WorkflowDefinition[..., Outcomes[Any]]):
         done = Outcomes[Any]([], {})
         size = 0
         in_slices = task.job is not None
+        raised: _Raised = {}
         while (at := len(done.results) + len(done.failures)) < len(inputs):
             if size > _MAX_BYTES:
                 done.failures[at] = Cause.of(task.errors.to_failure(_no_room(task.base)))
             elif in_slices:
-                encoded = await self._try_slice(inputs, at)
+                encoded = await self._try_slice(inputs, at, raised)
                 results, in_slices = self._read_slice(encoded) if encoded else ([], False)
                 done.results += results
                 size += len(encoded)
             else:
-                one = partial(self._call, at)
+                one = partial(self._call, at, raised)
                 given = Arguments((inputs[at],), {})
                 try:
                     done.results.append(await self._step(f"input {at}", one, given, retry=self._retry))
@@ -119,7 +123,7 @@ class Chunks(WorkflowDefinition[..., Outcomes[Any]]):
         )
         return body_here("a chunk").perform(call)
 
-    async def _try_slice(self, inputs: list[object], first: int) -> bytes:
+    async def _try_slice(self, inputs: list[object], first: int, raised: _Raised) -> bytes:
         """Run the inputs from index `first` on as a slice. Return the worker's reply, or `b""` on failure."""
         task = self._task
         given = Arguments((task.inputs.encode(inputs[first:]), first), {})
@@ -127,7 +131,7 @@ class Chunks(WorkflowDefinition[..., Outcomes[Any]]):
         try:
             encoded: bytes = await self._step(
                 f"slice {first}",
-                self._slice,
+                partial(self._slice, raised),
                 given,
                 name=f"slice of {task.base}",
                 result=_BYTES,
@@ -138,14 +142,20 @@ class Chunks(WorkflowDefinition[..., Outcomes[Any]]):
             return b""
         return encoded
 
-    async def _slice(self, inputs: bytes, first: int) -> bytes:
+    async def _slice(self, raised: _Raised, inputs: bytes, first: int) -> bytes:
+        """Return the results of a slice, and whether the next input may begin another slice."""
         workers = current().bindings[Workers]
         job = self._task.job
-        if job and workers.size:
-            return await workers.run(job, inputs, worker_step(_key()), first)
-        return b""
+        if job is None or not workers.size:
+            return b""
+        results, error = await workers.run_slice(job, inputs, worker_step(_key()), first)
+        if error is not None:
+            raised[first + len(results)] = error
+        return ENCODER.encode((results, error is None))
 
-    async def _call(self, at: int, value: object) -> object:
+    async def _call(self, at: int, raised: _Raised, value: object) -> object:
+        if at in raised:
+            raise raised.pop(at)
         result = await self._task.call({self._parameter: value}, f"{_key()}-{at}")
         try:
             encode_result(self._task.result, result)  # Otherwise the step would park the whole chunk.

@@ -44,7 +44,7 @@ const clauses = (summary) => /^(.*?)(?:[.:] |\.?$)(.*)/s.exec(summary)?.slice(1)
 
 /** Return the filter for a finding about runs. @param {Finding} finding */
 function runsOf({ check, subjects }) {
-  if (check === "runs_failing") return { status: "failed", task: subjects[0] };
+  if (["runs_failing", "runs_unresolved"].includes(check)) return { status: "failed", task: subjects[0] };
   if (check === "parked_workflows") return { status: "parked" };
   if (check === "queue_paused" || check === "all_paused") return { status: "queued", queue: subjects[0] };
   return null;

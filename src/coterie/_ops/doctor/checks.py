@@ -125,6 +125,11 @@ CHECKS = DoctorChecks({
         causes=(*ENGINE_DOWN, "engine_was_away", "engine_slow"),
         failures=("workflow", "runs of"), logger="coterie.workflows",
     ),
+    "runs_unresolved": DoctorCheck(
+        "warning", "workflows", "coterie runs count TARGET --status=failed --task={name}",
+        "Their work was never done. Retry them with `coterie runs retry`, or give them up with "
+        "`coterie runs delete`.",
+    ),
     "inputs_failing": DoctorCheck(
         "warning", "workflows", "coterie runs batches TARGET",
         "Inputs in those chunks have failed with an error that the app does not declare. The batch continues "

@@ -1,7 +1,7 @@
 """Gathers facts for `coterie doctor` from the nodes and the engine. `diagnosis` evaluates the facts."""
 
 import asyncio
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Iterable
 from contextlib import suppress
 
 import msgspec
@@ -17,6 +17,7 @@ from coterie._core.locks import Coordination
 from coterie._core.locks.inspection import scan_queues
 from coterie._core.node.extensions import Extension, extensions_of
 from coterie._core.node.status import FACTS
+from coterie._core.ports.run_table import ErrorGroup
 from coterie._core.runs.client import Runs
 from coterie._core.runs.filters import Filter
 from coterie._core.runs.search import find_runs
@@ -99,6 +100,7 @@ async def gather(runtime: Runtime) -> Facts:
         read("workflows", _workflows(runtime, facts)),
         read("waiting runs", _stalled_runs(runtime, facts)),
         read("failed runs", _failed_runs(runtime, facts)),
+        read("older failed runs", _unresolved_runs(runtime, facts)),
         read("API keys", _api_keys(runtime, facts)),
         *(read(f"the outbox of {each._source}", _outbox(runtime, facts, each)) for each in databases),
     )
@@ -209,8 +211,7 @@ async def _failed_runs(runtime: Runtime, facts: Facts) -> None:
     now = runs.clock.time()
     since = now - RECENT_S
     groups = await runs.storage.errors(Filter(statuses=(Status.FAILED,), since=since))
-    declared = {name for name, _, _ in runs.errors.declared()}
-    unexpected = [group for group in groups if group.error not in declared]
+    unexpected = _undeclared(runs, groups)
     if not unexpected:  # Counting the successes costs far more.
         return
     done = await runs.storage.count(Filter(statuses=(Status.DONE,), since=since))
@@ -227,6 +228,21 @@ async def _failed_runs(runtime: Runtime, facts: Facts) -> None:
             outage=any(last.error == error.__name__ for error in (*OUTAGES, TimedOut)),
         )
         facts.failed_runs.append(failing)
+
+
+async def _unresolved_runs(runtime: Runtime, facts: Facts) -> None:
+    """Find the runs that an undeclared error has failed before the period of `_failed_runs`.
+
+    The failure of a child is left to its parent, which has either handled it or failed too.
+    """
+    if (runs := runtime.bindings.get(Runs)) is not None:
+        older = Filter(statuses=(Status.FAILED,), until=runs.clock.time() - RECENT_S, top_level=True)
+        facts.unresolved = _undeclared(runs, await runs.storage.errors(older))
+
+
+def _undeclared(runs: Runs, groups: Iterable[ErrorGroup]) -> list[ErrorGroup]:
+    declared = {name for name, _, _ in runs.errors.declared()}
+    return [group for group in groups if group.error not in declared]
 
 
 async def _outbox(runtime: Runtime, facts: Facts, tables: BaseTables) -> None:
