@@ -184,7 +184,7 @@ class Inbox:
 
     async def _delete(self, *keys: str) -> None:
         with suppress(CoterieError):
-            await self._store.commit(Commit(deletes=keys, relaxed=True))
+            await self._store.commit(Commit(deletes=keys))
 
     def _on_requests(self, batch: ChangeBatch) -> None:
         if batch.snapshot:
@@ -230,6 +230,9 @@ class Inbox:
             return _Response(error=f"the request has failed with {type(error).__name__}")
 
     async def _write(self, messages: Mapping[str, bytes], replacing: tuple[Check, ...] = ()) -> None:
-        """Store `messages` by key, and delete the entries in `replacing`, which must be unchanged."""
+        """Store `messages` by key, and delete the entries in `replacing`, which must be unchanged.
+
+        A deletion is durable, because a request that came back after a crash would be handled again.
+        """
         deletes = tuple(check.key for check in replacing)
-        await self._retention.put(messages, Commit(deletes=deletes, checks=replacing, relaxed=True))
+        await self._retention.put(messages, Commit(deletes=deletes, checks=replacing, relaxed=not deletes))

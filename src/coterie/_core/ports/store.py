@@ -108,7 +108,8 @@ class Commit(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, g
     versions.
 
     An engine may acknowledge a `relaxed` commit before the commit is on disk. Such a commit may be lost if
-    the engine's machine loses power, in which case all later commits are lost too.
+    the engine's machine loses power, in which case all later commits are lost too. So nothing that a caller
+    has been told may rest on one.
 
     A `bulk` commit may have up to the engine's `max_bulk_keys`. It is for a writer that sends one at a time.
     """

@@ -67,7 +67,7 @@ class LeasedClaim(Claim):
         """Try once to delete the claim, unless it has ended. Call `abandon` next, in case this fails."""
         if not self.ended:
             with suppress(CoterieError):
-                await self._store.commit(Commit((), (self.key,), self.checks, relaxed=True))
+                await self._store.commit(Commit((), (self.key,), self.checks))
                 self._forget()
 
     def _forget(self) -> None:

@@ -295,9 +295,8 @@ class Replies:
         steps = tuple(journal[: items_per_commit(self._store, reserve=2)])
 
         async def make_commit() -> Commit:
-            # With a journal, the commit need not be durable: after a power loss, a replay rebuilds the reply.
             put = Put(claim.key, _encode(final), await self._retention.lease())
-            return Commit((put,), steps, relaxed=bool(steps))
+            return Commit((put,), steps)
 
         while True:
             try:

@@ -321,12 +321,12 @@ class NotedBank(Bank):
 
 
 @virtual
-async def test_one_transaction_costs_one_sync() -> None:
+async def test_a_call_waits_for_the_disk_only_for_its_transaction_and_its_reply() -> None:
     async with NotedBank() as bank:
         bank.noted.commits.clear()
         with idempotency_key("order-8"):
             await bank.teller.receipt("ada")
-        assert sum(not commit.relaxed for commit in bank.noted.commits) == 1
+        assert sum(not commit.relaxed for commit in bank.noted.commits) == 2
 
 
 @virtual

@@ -94,7 +94,7 @@ class StandInStore:
 
     async def commit(self, commit: Commit) -> int:
         validate_commit(commit, self.guarantees)
-        return await self._connection.call(lambda: self._inner.commit(commit), writes=True)
+        return await self._connection.call(lambda: self._server.commit(commit), writes=True)
 
     async def grant(self, ttl_s: float) -> int:
         validate_ttl(ttl_s, self.guarantees)

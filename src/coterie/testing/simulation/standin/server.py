@@ -3,12 +3,13 @@
 import asyncio
 import enum
 from collections.abc import Iterable
-from typing import cast
+from contextlib import suppress
+from typing import NamedTuple, cast
 
 from coterie._core.engines.memory.engine import MemoryEngine
 from coterie._core.engines.memory.watches import MemoryWatch
 from coterie._core.kernel.settings.config import DEFAULT_LEASE_S
-from coterie._core.ports.store import ChangeBatch, Commit, Entry, Put
+from coterie._core.ports.store import ABSENT, ChangeBatch, Check, Commit, Entry, Put
 from coterie.errors import CoterieError
 
 from ..host.process import Host, Process
@@ -37,11 +38,20 @@ class Weakness(enum.StrEnum):
     """The client repeats a write whose answer was lost, so it is applied twice: clients of etcd."""
 
 
+class _Unsynced(NamedTuple):
+    """A key that a relaxed commit has changed at `time_s`: its entry before that, and its version after."""
+
+    time_s: float
+    key: str
+    before: Entry | None
+    version: int
+
+
 class StandInServer:
     """The server of the simulated engine, which runs on its own host.
 
-    Unless it is weak, it loses no acknowledged write, even if its process or host dies. Its faults of the
-    class `engine` are the loss of the leader, and lost answers to writes that were applied.
+    Unless it is weak, it loses no durable write, even if its process or host dies. Its faults of the class
+    `engine` are the loss of the leader with its latest relaxed commits, and lost answers to applied writes.
     """
 
     def __init__(
@@ -68,6 +78,7 @@ class StandInServer:
         self._leaderless_until_s = 0.0
         self._losing: tuple[Stream, float] | None = None
         self._history = _History(self)
+        self._unsynced: list[_Unsynced] = []
         world._engine_faults[name] = self._fault
 
     async def start(self) -> None:
@@ -114,6 +125,21 @@ class StandInServer:
             return self._history.before(self.world.time - _LAG_S).get(key)
         return entry
 
+    async def commit(self, commit: Commit) -> int:
+        """Apply a commit. A relaxed one is on disk only after `_LAG_S`, or with the next durable one."""
+        store = self.memory.store
+        if not commit.relaxed:
+            version = await store.commit(commit)
+            if commit.puts or commit.deletes:
+                self._unsynced.clear()
+            return version
+        before = {key: await store.get(key) for key in (*(put.key for put in commit.puts), *commit.deletes)}
+        version = await store.commit(commit)
+        for key, entry in before.items():
+            after = ABSENT if key in commit.deletes else version
+            self._unsynced.append(_Unsynced(self.world.time, key, entry, after))
+        return version
+
     async def grant(self, ttl_s: float) -> int:
         """Grant a lease."""
         lease = await self.memory.store.grant(ttl_s)
@@ -143,11 +169,28 @@ class StandInServer:
         return Injected(f"{share:.0%} of the answers of {self.name} to writes get lost", undo)
 
     def lose_leader(self, outage_s: float) -> None:
-        """Simulate a failover of `outage_s`. With `Weakness.LOST_WRITES`, the latest writes are undone."""
+        """Simulate a failover of `outage_s`, which undoes the latest relaxed commits.
+
+        With `Weakness.LOST_WRITES`, it also undoes the latest durable ones.
+        """
         self._leaderless_until_s = self.world.time + outage_s
         self.terms += 1
+        since_s = self.world.time - _LAG_S
+        lost = [each for each in self._unsynced if each.time_s > since_s]
+        self._unsynced.clear()
+        if lost:
+            self.world.loop.create_task(self._undo(lost))
         if Weakness.LOST_WRITES in self.weak:
-            self.world.loop.create_task(self._lose_writes(self.world.time - _LAG_S))
+            self.world.loop.create_task(self._lose_writes(since_s))
+
+    async def _undo(self, lost: list[_Unsynced]) -> None:
+        """Restore the entries that relaxed commits have changed, unless a lease has ended meanwhile."""
+        oldest = {each.key: each.before for each in reversed(lost)}
+        for key, version in {each.key: each.version for each in lost}.items():
+            before = oldest[key]
+            puts = () if before is None else (Put(key, before.value, before.lease),)
+            with suppress(CoterieError):
+                await self.memory.store.commit(Commit(puts, () if puts else (key,), (Check(key, version),)))
 
     async def _lose_writes(self, since_s: float) -> None:
         """Restore the entries as of `since_s`, except those with a lease."""
