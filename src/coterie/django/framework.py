@@ -16,6 +16,7 @@ from coterie._core.runs.ready_queues import EXTERNAL
 from coterie.errors import NotRunning
 
 from .connections import in_any_transaction, is_testing, keep_async_connections, managed
+from .joining import Database, joining
 
 TARGET = f"{__package__}.setup"
 """The module that nodes and worker processes import to load the project."""
@@ -37,6 +38,8 @@ class Django(Framework):
         self._app = app
         self._after_discovery: Callable[[], None] | None = None
         """None unless a discovery is still to be done."""
+        self.databases: dict[str, Database] = {}
+        """The app's `DjangoTables`, by alias."""
 
     def enable_discovery(self, then: Callable[[], None]) -> None:
         """Let `discover` import the project's tasks, and call `then`. Only the project's own app does so."""
@@ -73,6 +76,9 @@ class Django(Framework):
 
     def is_in_transaction(self) -> bool:
         return in_any_transaction()
+
+    def joining(self, method: object) -> Callable[..., object] | None:
+        return joining(self._app, self.databases, method)
 
     def worker_imports(self) -> dict[str, str]:
         return {TARGET: str(Path(__file__).with_name("setup.py"))}

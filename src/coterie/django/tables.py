@@ -24,8 +24,9 @@ class DjangoTables(BaseTables):
     """The database with the alias `using`. `coterie.django.db` is the instance for `default`."""
 
     def __init__(self, app: App, using: str = "default") -> None:
-        django_of(app)
+        framework = django_of(app)
         super().__init__(app, using, DjangoConnector(using))
+        framework.databases[using] = self
 
     @overload
     def transaction[**P, R](self, function: Callable[P, R], /) -> SqlStep[P, R]: ...

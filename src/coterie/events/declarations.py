@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, TypeForm, cast
 
 from coterie import App, StrongMap, Transaction
 from coterie._core.concurrency.synchronous.blocking import Synchronous
+from coterie._core.maps.staged import StagedForms
 from coterie._core.ranges import in_seconds
 from coterie.access import Who, permissions_of
 from coterie.errors import InvalidConfiguration
@@ -50,7 +51,8 @@ class Topic[E](BaseTopic[E], Synchronous):
             guarantee are refused.
         publish: Who may publish to the topic.
         subscribe: Who may `read` the topic, or follow it over HTTP.
-        wait_for_groups: Whether an event is retained until every group has handled it.
+        wait_for_groups: Whether an event is retained until every declared group has handled it. With False,
+            a group that falls more than `retention_s` behind loses events. Kafka waits for no group.
     """
 
     def __init__(
@@ -67,7 +69,7 @@ class Topic[E](BaseTopic[E], Synchronous):
         settings: Mapping[str, object] | None = None,
         publish: Who | None = None,
         subscribe: Who | None = None,
-        wait_for_groups: bool = False,
+        wait_for_groups: bool = True,
     ) -> None:
         retention_s = in_seconds(retention_s)
         app.use(TopicBlock)
@@ -98,6 +100,8 @@ class Topic[E](BaseTopic[E], Synchronous):
         app.state(Topics)[name] = app.declare("topic", self, Topic)
         self._destination = TopicDestination(self)
         self._destination.register(app)
+        app.state(StagedForms)[self.publish] = self._staged_publish
+        app.state(StagedForms)[self.publish_many] = self._staged_publish_many
         permissions_of(app).restrict("publish", name, publish)
         permissions_of(app).restrict("subscribe", name, subscribe)
 

@@ -38,7 +38,7 @@ class TopicDefinition[E]:
         format: Format | None = None,  # noqa: A002
         settings: Mapping[str, object] | None = None,
         payload_hook: PayloadHook = PLAIN_PAYLOADS,
-        wait_for_groups: bool = False,
+        wait_for_groups: bool = True,
         holds_dead_letters: bool = False,
     ) -> None:
         self.name: str = checked_name("a topic", name) + (_DEAD if holds_dead_letters else "")
@@ -48,8 +48,6 @@ class TopicDefinition[E]:
         check_plain_functions(f"the topic {name!r}", key=key)
         if not isinstance(format, Format | None):
             raise InvalidConfiguration(f"format must be a format such as Json(), got {format!r}")
-        if at and wait_for_groups:
-            raise InvalidConfiguration(f"the external topic {name!r} does not support wait_for_groups")
         if settings and not at:
             raise InvalidConfiguration(f"settings= of the topic {name!r} requires at=, the URL of its broker")
         self._payload_hook: PayloadHook = PLAIN_PAYLOADS if at else payload_hook
@@ -82,6 +80,11 @@ class TopicDefinition[E]:
 
     def __repr__(self) -> str:
         return f"<topic {self.name}>"
+
+    @property
+    def _orders_keyless(self) -> bool:
+        """Whether events without a key keep their order. Dead letters are unrelated, so they need none."""
+        return self.partitions == 1 and not self._holds_dead_letters
 
     @property
     def _encoding(self) -> tuple[object, ...]:

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mappin
 from contextlib import aclosing
 from datetime import timedelta
 from functools import partial
-from itertools import tee
+from itertools import chain, tee
 from typing import (
     TYPE_CHECKING,
     Any,
@@ -29,9 +29,11 @@ from coterie import Retry, Transaction
 from coterie._core.codec.annotations import signature_of
 from coterie._core.codec.records import record_decoder
 from coterie._core.codec.values import UNENCODABLE
-from coterie._core.concurrency.synchronous.blocking import Synchronous
+from coterie._core.concurrency.synchronous.blocking import Synchronous, on_the_loop
 from coterie._core.concurrency.synchronous.misuse import needs_no_node
 from coterie._core.concurrency.synchronous.plain import as_async, is_plain
+from coterie._core.concurrency.synchronous.presence import Presence
+from coterie._core.effects.records import digest_of
 from coterie._core.effects.steps import recording
 from coterie._core.effects.supervisor import RetryPolicy
 from coterie._core.kernel.authorization import Authorize
@@ -53,7 +55,7 @@ from .definition import TopicDefinition
 from .events import APPLICATION_ID, ID, WITHOUT_REGISTRY, Event, checked_id, encode, escaped
 from .formats.base import SchemaPending, when_ready
 from .publishing.outbox import event_delay
-from .publishing.publisher import Publisher
+from .publishing.publisher import EventId, Publisher
 from .storage.positions import Start, checked_start
 from .tracing import producing, with_context
 
@@ -87,6 +89,7 @@ class BaseTopic[E](TopicDefinition[E]):
     _declare: Callable[[Subscription[Any]], object]
     """Adds a subscription to the app."""
     _destination: Destination
+    _presence: Presence
 
     @functools.cached_property
     def dead_letters(self) -> Self:
@@ -140,7 +143,30 @@ class BaseTopic[E](TopicDefinition[E]):
         after_s = in_seconds(after_s)
         return _StagedEvent(self, value, after_s, key, headers)
 
-    def _staged(self, event: E, after_s: float, key: str | bytes | None, headers: GivenHeaders) -> EventWrite:
+    def _staged_publish(
+        self,
+        event: E,
+        *,
+        id: str = "",  # noqa: A002
+        after_s: float | timedelta = 0.0,
+        key: str | bytes | None = None,
+        headers: GivenHeaders = (),
+    ) -> Iterable[Staged]:
+        """Return the message that does in a transaction what `publish` does at once."""
+        after_s = in_seconds(after_s)
+        id_ = "" if id == "" else checked_id(id)
+        here = CURRENT.get(None)
+        if not id_ and here is not None and here.execution is not None:
+            known_as = event, after_s, key, dict(headers)
+            id_ = on_the_loop(self._presence, lambda: self._binding().id_in_all_attempts(known_as))
+        return [_StagedEvent(self, event, after_s, key, headers, id_)]
+
+    def _staged_publish_many(self, events: Iterable[E]) -> Iterable[Staged]:
+        return chain.from_iterable(map(self._staged_publish, events))
+
+    def _staged(
+        self, event: E, after_s: float, key: str | bytes | None, headers: GivenHeaders, id_: str = ""
+    ) -> EventWrite:
         """Validate and authorize an event for a transaction or an actor, and return its pending write."""
         record = self._authorized(self._outgoing(event, key, headers))
         publisher = self._binding().sender
@@ -150,10 +176,14 @@ class BaseTopic[E](TopicDefinition[E]):
             record = with_context(span, record)
 
         async def write() -> tuple[Put, Callable[[], None]]:
-            put, partition = await publisher.stage(record, await publisher.outbox.due(after_s))
+            put, partition = await publisher.stage(record, await publisher.outbox.due(after_s), id_)
             return put, partial(publisher.wake, partition)
 
         return EventWrite(len(record.value), write)
+
+    def _identified(self, id_: str, event: E, key: str | bytes | None) -> EventId:
+        """Return an event's id, with a digest of its value and key. Headers often differ in a duplicate."""
+        return EventId(id_, digest_of((self._codec.validate(event), self._key_for(event, key, 0))))
 
     async def publish(
         self,
@@ -172,12 +202,13 @@ class BaseTopic[E](TopicDefinition[E]):
 
         Args:
             event: A value of the topic's type. In an external topic, `None` is a tombstone.
-            id: If an event with the same id was published within the last day, this call does nothing.
+            id: If this event was published with the same id within the last day, this call does nothing.
             after_s: Seconds until subscribers receive the event.
             key: Overrides the key that the topic would compute.
             headers: A mapping, or a sequence of pairs.
 
         Raises:
+            KeyReused: The id was used for an event with another value or key.
             Overloaded: Too many events are waiting for the engine.
         """
         after_s = in_seconds(after_s)
@@ -192,8 +223,9 @@ class BaseTopic[E](TopicDefinition[E]):
         if self.at:
             await publisher.sender.locate()
         known_as = event, key, headers and dict(headers)
+        once = self._identified(id_, event, key) if id_ else None
         with producing("send", self.name) as span:
-            await publisher.sender.publish(with_context(span, outgoing), id_, after_s, known_as)
+            await publisher.sender.publish(with_context(span, outgoing), once, after_s, known_as)
 
     async def publish_many(self, events: Iterable[E]) -> None:
         """Publish `events` as fast as the engine accepts them.
@@ -308,7 +340,8 @@ class BaseTopic[E](TopicDefinition[E]):
         Args:
             group: The consumer group. Every group receives every event, and the nodes share its partitions.
                 On an external Kafka topic, this is Kafka's consumer group, and continues at its offsets.
-            ordered: Whether events with the same key are handled in order.
+            ordered: Whether events with the same key are handled in order. In a topic with one partition,
+                that includes the events without a key.
             concurrency: How many handlers run at a time for each partition. A plain handler uses at most half
                 of a node's threads.
             **options: `start`, `retry`, `repeatable`, `dead_letter`, `timeout_s` and `handover_s`: see
@@ -399,7 +432,10 @@ class _Row(msgspec.Struct, frozen=True, array_like=True):
     headers: list[tuple[str, str]]
 
 
-_read_row = record_decoder(_Row, "an event in the outbox of a database")
+_read_row: Callable[[bytes], _Row | dict[str, _Row]] = record_decoder(
+    cast("Any", _Row | dict[str, _Row]), "an event in the outbox of a database"
+)
+"""An event with an id is stored as `{id: row}`, so that a node which would drop the id leaves it waiting."""
 
 
 class TopicDestination(Destination):
@@ -417,9 +453,10 @@ class TopicDestination(Destination):
         return f"topic {self.name}"
 
     def restore(self, payload: bytes) -> Staged:
-        row = _read_row(payload)
+        stored = _read_row(payload)
+        [(id_, row)] = stored.items() if isinstance(stored, dict) else [("", stored)]
         value = self._topic._codec.decode(row.value)
-        return self._topic.event(value, after_s=row.after_s, key=row.key, headers=row.headers)
+        return _StagedEvent(self._topic, value, row.after_s, row.key, row.headers, id_)
 
 
 class _StagedEvent(msgspec.Struct, frozen=True):
@@ -430,12 +467,17 @@ class _StagedEvent(msgspec.Struct, frozen=True):
     after_s: float
     key: str | bytes | None
     headers: GivenHeaders
+    id: str = ""
 
     def stage(self, draft: Draft) -> None:
-        write = self.topic._staged(self.value, self.after_s, self.key, self.headers).write
+        topic = self.topic
+        write = topic._staged(self.value, self.after_s, self.key, self.headers, self.id).write
+        once = topic._identified(self.id, self.value, self.key) if self.id else None
+        publisher = topic._binding().sender
 
         async def add(draft: Draft) -> None:
-            draft.outgoing.append(await write())
+            if once is None or await publisher.draft_id(draft, once):
+                draft.outgoing.append(await write())
 
         draft.defer(object(), add)
         draft.ask("publish", self.topic.name, self.value, self.after_s, self.key, dict(self.headers))
@@ -452,7 +494,9 @@ class _StagedEvent(msgspec.Struct, frozen=True):
         merged_headers({}, headers, is_external=bool(topic.at))
         authorize("publish", topic._permission_name, key)
         row = _Row(value, event_delay(self.after_s), None if self.key is None else key, headers)
-        return Serialized(topic._destination, encode(row), key)
+        # The number of partitions of an external topic is not known without its broker.
+        lane = key or ("/" if topic._orders_keyless and not topic.at else "")
+        return Serialized(topic._destination, encode({self.id: row} if self.id else row), lane)
 
 
 def _header_strings(given: GivenHeaders) -> list[tuple[str, str]]:

@@ -1,6 +1,7 @@
 """Messages that a transaction, on maps or on the application's SQL tables, sends only if it commits."""
 
 from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterable
 from typing import NamedTuple, Protocol
 
 from ..kernel.authorization import Authorize
@@ -51,3 +52,7 @@ class Destination(ABC):
 
 class Destinations(dict[str, Destination]):
     """The destinations of an app, by address."""
+
+
+class StagedForms(dict[object, Callable[..., Iterable[Staged]]]):
+    """For each bound method that sends messages, a function that takes its arguments and returns them."""

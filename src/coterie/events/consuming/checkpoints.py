@@ -217,7 +217,14 @@ class ProgressCheckpoint:
             cursor, has_run=not held, rewound=None, topic_id=cursor.topic_id or publisher.topic_id
         )
         await self._write(cursor)
-        progress = GroupProgress(cursor, subscription.group, handled, order=subscription._order, held=held)
+        progress = GroupProgress(
+            cursor,
+            subscription.group,
+            handled,
+            order=subscription._order,
+            orders_keyless=subscription.topic._orders_keyless,
+            held=held,
+        )
         progress.begun = self._classify_journals()
         progress.begun_below = 1 + max(map(self._offset, self.journal.keys), default=-1)
         await self._load_begun_replays(progress)

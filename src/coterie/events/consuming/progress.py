@@ -171,6 +171,7 @@ class GroupProgress:
         handled: Iterable[int] = (),
         *,
         order: Order = "key",
+        orders_keyless: bool = False,
         held: Set[str] = frozenset(),
     ) -> None:
         self.ready: deque[KeyQueue] = deque()
@@ -206,6 +207,7 @@ class GroupProgress:
         for batch in batches:
             self._batch_of.update(dict.fromkeys(batch.offsets, batch))
         self._by_key = order == "key"
+        self._orders_keyless = orders_keyless
         self._single_queue = order == "partition"
 
     @property
@@ -304,7 +306,7 @@ class GroupProgress:
         self.count += 1
         self._bytes += size_of(record)
         key: str | int
-        if self._by_key and record.key:
+        if self._by_key and (record.key or self._orders_keyless):
             key = record.key
         elif self._single_queue:
             key = -1

@@ -20,7 +20,7 @@ from coterie._core.effects.stalls import waiting_on
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.ports.guarantees import SharingScope
 from coterie._core.ports.log import LogGuarantees, Record
-from coterie._core.ports.store import ABSENT, Check, Commit, Put
+from coterie._core.ports.store import ABSENT, Check, Commit, Entry, Put
 from coterie._core.storage.commits import items_per_commit
 from coterie._core.storage.reading import read_all
 from coterie._core.storage.retention import Retention
@@ -143,7 +143,9 @@ class Inbox:
         pending: dict[str, QueueMessage] = {}
         for message in messages:
             if message not in too_large:
-                pending.setdefault(self._id_key(message), message)
+                key = self._id_key(message)
+                if _digest(pending.setdefault(key, message)) != _digest(message):
+                    pending.setdefault(_key_of_reuse(key, message), message)
         most = items_per_commit(self._store, each=3, reserve=1)  # The event, its id, and the check of that.
         async with self._busy:
             for part in chunks(pending.items(), lambda each: size_of(each[1].record), MAX_APPEND_BYTES, most):
@@ -173,8 +175,7 @@ class Inbox:
                     return
                 except Conflict:
                     found = await asyncio.gather(*map(self._store.get, pending))
-                    stored = {entry.key for entry in found if entry is not None}
-                    pending = {key: message for key, message in pending.items() if key not in stored}
+                    pending = _unstored(pending, found)
             except LeaseLost:
                 self._ids.forget()
             except OUTAGES as error:
@@ -190,7 +191,10 @@ class Inbox:
         staged = [
             await stage(await self._event(each.record), id_=self._id(each)) for each in pending.values()
         ]
-        puts = (*(put for put, _ in staged), *(Put(key, b"", lease) for key in pending))
+        puts = (
+            *(put for put, _ in staged),
+            *(Put(key, _digest(each), lease) for key, each in pending.items()),
+        )
         await self._owner.commit(Commit(puts, (), tuple(Check(key, ABSENT) for key in pending)))
         self._taken += len(staged)
         for partition in {partition for _, partition in staged}:
@@ -216,6 +220,26 @@ class Inbox:
             except Exception as error:  # noqa: BLE001 - a bad message must not block the queue
                 _log.warning("%r cannot compute the key of a message: %r", self._topic, error)
         return Record(record.value, key, tuple((escaped(name), text) for name, text in record.headers))
+
+
+def _digest(message: QueueMessage) -> bytes:
+    return hashlib.blake2b(message.record.value, digest_size=8).digest()
+
+
+def _key_of_reuse(key: str, message: QueueMessage) -> str:
+    """Return the deduplication key of a message whose id belongs to a message with another body."""
+    return f"{key}-{_digest(message).hex()}"
+
+
+def _unstored(pending: Mapping[str, QueueMessage], found: Sequence[Entry | None]) -> dict[str, QueueMessage]:
+    """Return the messages that are no duplicates, given the entry of each one's key."""
+    unstored = {}
+    for (key, message), entry in zip(pending.items(), found, strict=True):
+        if entry is None:
+            unstored[key] = message
+        elif entry.value and entry.value != _digest(message):  # Older entries have no digest.
+            unstored[_key_of_reuse(key, message)] = message
+    return unstored
 
 
 def sending_topic(

@@ -15,6 +15,7 @@ from coterie._ops.doctor.diagnosis import LAG_S, MAX_COUNTED, Facts, at_least
 from coterie.errors import CoterieError
 
 from ..external.brokers import Brokers
+from ..publishing.publisher import Publisher
 from ..storage.dead_letters import DeadLetters
 from ..topic import BaseTopic, Subscription, Topics
 from ..views.windows import LateEvent
@@ -46,8 +47,14 @@ CHECKS = DoctorChecks({
     ),
     "lag": DoctorCheck(
         "warning", "topics", "coterie topics TARGET {0}",
-        "Its events take effect late, and are lost if retention deletes them first. Look for a failing or "
-        "slow handler.",
+        "Its events take effect late. With Kafka or wait_for_groups=False, they are lost if retention "
+        "deletes them first. Look for a failing or slow handler.",
+        causes=(*ENGINE_DOWN, "no_nodes"),
+    ),
+    "retention_held": DoctorCheck(
+        "warning", "topics", "coterie topics TARGET {0}",
+        "No event is lost, but the topic grows until the group catches up. Fix its handler, or remove the "
+        "subscription from the program.",
         causes=(*ENGINE_DOWN, "no_nodes"),
     ),
 })  # fmt: skip
@@ -117,15 +124,23 @@ async def _groups(runtime: Runtime, facts: Facts, topic: BaseTopic[Any]) -> Asyn
         after = before | {each.group: each for each in (await facts_of(runtime, topic)).groups}
     for name, earlier in before.items():
         group = after[name]
-        growth = after[name].lag - earlier.lag
         age_s = group.oldest_s or 0
-        if age_s >= LAG_S:
-            trend = ""
-            if growth > 0:
-                trend = ", and its lag is growing"
-            elif growth < 0:
-                trend = ", and its lag is shrinking"
-            behind = f"{counted(group.lag, 'event')} and {span(age_s)} behind"
-            yield CHECKS.finding(
-                "lag", f"The group {name} is {behind} on {topic.name}{trend}", topic.name, name
-            )
+        if age_s < LAG_S:
+            continue
+        behind = f"The group {name} is {counted(group.lag, 'event')} and {span(age_s)} behind on {topic.name}"
+        behind += _trend(group.lag - earlier.lag)
+        if age_s > topic.retention_s and _waits_for_groups(runtime, topic):
+            summary = f"{behind}. It holds back the topic's retention of {span(topic.retention_s)}"
+            yield CHECKS.finding("retention_held", summary, topic.name, name)
+        else:
+            yield CHECKS.finding("lag", behind, topic.name, name)
+
+
+def _trend(growth: int) -> str:
+    if not growth:
+        return ""
+    return f", and its lag is {'growing' if growth > 0 else 'shrinking'}"
+
+
+def _waits_for_groups(runtime: Runtime, topic: BaseTopic[Any]) -> bool:
+    return topic.wait_for_groups and runtime.bindings[Publisher, topic].external is None

@@ -13,9 +13,10 @@ import msgspec
 from msgspec.structs import replace
 
 from coterie._core.effects.outages import OUTAGES
-from coterie._core.effects.steps import PLAIN, Step, begin_messages
+from coterie._core.effects.steps import PLAIN, RecordedStep, Step, begin_messages, recording
 from coterie._core.kernel.operations import Operations
 from coterie._core.kernel.runtime import Runtime
+from coterie._core.maps.draft import Draft
 from coterie._core.maps.fencing import commit_fenced, mark_not_applied
 from coterie._core.ports.context import CURRENT
 from coterie._core.ports.entropy import Entropy
@@ -29,7 +30,15 @@ from coterie._core.telemetry.logs import describe_error
 from coterie._core.telemetry.red import Meter, WorkKind
 from coterie.engines.api.external import ExternalTopic
 from coterie.engines.api.queue import Unroutable
-from coterie.errors import Conflict, CoterieError, InvalidConfiguration, LeaseLost, Outcome, Unavailable
+from coterie.errors import (
+    Conflict,
+    CoterieError,
+    InvalidConfiguration,
+    KeyReused,
+    LeaseLost,
+    Outcome,
+    Unavailable,
+)
 
 from ..consuming.progress import Cursor, read_cursor
 from ..consuming.reading import Tail
@@ -67,6 +76,13 @@ class Publication(msgspec.Struct, frozen=True):
     records: Sequence[Record]
     id: str = ""
     after_s: float = 0.0
+
+
+class EventId(NamedTuple):
+    """The id that a publisher has given to an event, and a digest of that event."""
+
+    id: str
+    digest: bytes
 
 
 class GroupBacklog(NamedTuple):
@@ -156,7 +172,7 @@ class Publisher:
         return self._round_robin % buckets
 
     def publish(
-        self, record: Record, id_: str = "", after_s: float = 0.0, known_as: object = None
+        self, record: Record, once: EventId | None = None, after_s: float = 0.0, known_as: object = None
     ) -> Awaitable[object]:
         """Publish one event.
 
@@ -166,8 +182,8 @@ class Publisher:
         call = CURRENT.get()
         if after_s:
             after_s = event_delay(after_s)
-        if id_ or after_s or self._observed or call.execution is not None:
-            return self._publish((record,), id_, after_s, (known_as,))
+        if once or after_s or self._observed or call.execution is not None:
+            return self._publish((record,), once, after_s, (known_as,))
         call.acted = True
         return self._queue(record).stored()
 
@@ -180,12 +196,13 @@ class Publisher:
                 records, size_of, MAX_APPEND_BYTES // 2, items_per_commit(self._store, reserve=EXECUTION_KEYS)
             )
         await _write_in_order(
-            self._publish(part, "", 0.0, list(islice(known_as, len(part)))) for part in parts
+            self._publish(part, None, 0.0, list(islice(known_as, len(part)))) for part in parts
         )
 
     async def _publish(
-        self, records: Sequence[Record], id_: str, after_s: float, known_as: Iterable[object]
+        self, records: Sequence[Record], once: EventId | None, after_s: float, known_as: Iterable[object]
     ) -> None:
+        id_ = once.id if once else ""
         topic = self._topic
         identities = (id_ or (each, after_s) for each in known_as)
         async with begin_messages(f"publish {topic.name}", identities) as step:
@@ -193,8 +210,8 @@ class Publisher:
             if not records:
                 return
             with self.operations.begin("publish", topic.name, Publication(topic, records, id_, after_s)):
-                if id_:
-                    await self._publish_once(records[0], id_, after_s, step)
+                if once:
+                    await self._publish_once(records[0], once, after_s, step)
                 elif after_s or step is not PLAIN:
                     await self._commit(records, await self.outbox.due(after_s), step)
                 else:
@@ -227,7 +244,9 @@ class Publisher:
 
     async def _append(self, bucket: int, records: Sequence[Record]) -> None:
         """Append a batch to the Log, without overtaking events with the same keys in the outbox."""
-        keys = {each.key for each in records} - {""}
+        keys = {each.key for each in records}
+        if not self._topic._orders_keyless:
+            keys.discard("")
         try:
             if not self._created:
                 await self.create()
@@ -327,22 +346,59 @@ class Publisher:
         for outbox in set(outboxes):
             self.wake(outbox)
 
-    async def _publish_once(self, event: Record, id_: str, after_s: float, step: Step) -> None:
+    async def _publish_once(self, event: Record, once: EventId, after_s: float, step: Step) -> None:
         """Publish an event, unless one with this id was published within the last day."""
-        put, partition = await self.stage(event, await self.outbox.due(after_s), id_)
-        known = self._keys.id(self._topic.name, id_)
+        put, partition = await self.stage(event, await self.outbox.due(after_s), once.id)
+        known = self._keys.id(self._topic.name, once.id)
         while True:
-            commit = Commit((put, Put(known, b"", await self._ids.lease())), (), (Check(known, ABSENT),))
+            remember = Put(known, once.digest, await self._ids.lease())
+            commit = Commit((put, remember), (), (Check(known, ABSENT),))
             try:
                 await step.commit(commit, partial(commit_fenced, self._store, fence=None))
             except LeaseLost:
                 self._ids.forget()
             except Conflict:
-                await step.record_read(b"")
-                return
+                break
             else:
                 self.wake(partition)
                 return
+        first = await mark_not_applied(self._store.get(known))
+        if first is not None:
+            self._require_same(once, first.value)
+        await step.record_read(b"")
+
+    async def id_in_all_attempts(self, known_as: object) -> str:
+        """Return an id for an event that another commit publishes, which a retry of the caller gets again.
+
+        It is empty if the calling code has no journal.
+        """
+        if recording() is None:
+            return ""
+        async with begin_messages(f"id of an event of {self._topic.name}", [known_as]) as step:
+            if isinstance(step, RecordedStep) and step.record is not None:
+                return step.answer.decode()
+            id_ = self.entropy.identifier()
+            await step.commit(Commit(), self._store.commit, id_.encode())
+            return id_
+
+    async def draft_id(self, draft: Draft, once: EventId) -> bool:
+        """Add an event's id to `draft`. Return False if the event is a duplicate, or raise `KeyReused`."""
+        known = self._keys.id(self._topic.name, once.id)
+        digest = await draft.read(known)
+        if digest is None:
+            await draft.retain(known, once.digest, self._ids)
+            return True
+        self._require_same(once, digest)
+        return False
+
+    def _require_same(self, once: EventId, digest: bytes) -> None:
+        # Older ids have no digest.
+        if digest and once.digest and digest != once.digest:
+            raise KeyReused(
+                f"the topic {self._topic.name!r} already has an event with the id {once.id!r} and another "
+                "value or key, so this one was not published",
+                hint="give each distinct event its own id",
+            )
 
     # For readers.
 

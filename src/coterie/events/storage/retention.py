@@ -92,7 +92,7 @@ async def trim(runtime: Runtime, topic: BaseTopic[Any], partition: int, log_cloc
         if lost:
             _log.error(
                 "%s has not handled about %d events of partition %d that retention is now deleting. Raise "
-                "retention_s, or declare the topic with wait_for_groups=True",
+                "retention_s, or remove wait_for_groups=False from the topic",
                 group, lost, partition,
             )  # fmt: skip
     if end > bounds.first:

@@ -273,9 +273,6 @@ class SlidingFold(Fold):
 
     def add(self, cell: Cell, events: Sequence[Input], time: float) -> list[UserCall]:
         (event,) = events
-        held = self._held(cell, event)
-        if len(held) >= self.window.most:
-            del cell.events[: len(held) - self.window.most + 1]
         self._buffer(cell, event, self.window.most)
         cell.end = max(cell.end, min(time, event.published + self.window.late_s))  # Not in the future.
         cell.result = self._until(cell, cell.end)

@@ -190,7 +190,7 @@ class Buffering(Window):
     """A window that holds events until the watermark has passed them."""
 
     most: _Most = 1000
-    """The maximum number of events that are buffered for one key."""
+    """The maximum number of events that are buffered for one key. Further ones become dead letters."""
 
 
 @dataclass(frozen=True)

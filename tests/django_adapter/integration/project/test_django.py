@@ -41,7 +41,7 @@ class Project:
 
     def environment(self, url: sa.URL | None = None) -> dict[str, str]:
         url = url or self.url
-        paths = f"{SHOP}{os.pathsep}{PROBE}"
+        paths = os.pathsep.join(map(str, (SHOP, PROBE, ROOT / "src")))
         chosen = {**os.environ, "PYTHONPATH": paths, "DJANGO_SETTINGS_MODULE": "probe_settings"}
         if url.get_backend_name() == "postgresql":
             parts = {"HOST": url.host, "PORT": url.port, "USER": url.username, "PASSWORD": url.password}

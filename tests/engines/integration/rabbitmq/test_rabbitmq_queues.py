@@ -354,3 +354,15 @@ async def test_a_huge_id_of_a_queued_message_is_hashed(owner: Owner) -> None:
         async for event in numbers.read(start="earliest"):
             assert len(event.id) == 64
             break
+
+
+async def test_a_message_with_a_known_id_is_dropped_only_if_its_body_is_the_same(owner: Owner) -> None:
+    app, seen = App("reader"), asyncio.Queue[int]()
+    Topic(app, "numbers", int, at=owner.url).subscribe(group="audit")(seen.put)
+    for body in (b"1", b"2", b"2"):
+        await owner.send(body, message_id="reused")
+    async with Cluster(app, nodes=1, lease_s=60, brokers=True), asyncio.timeout(30):
+        assert [await seen.get() for _ in range(2)] == [1, 2]
+        for body in (b"1", b"2", b"3"):
+            await owner.send(body, message_id="reused")
+        assert await seen.get() == 3

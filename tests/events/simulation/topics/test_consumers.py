@@ -148,7 +148,7 @@ async def test_a_batch_has_many_events_of_one_key_and_waits_only_until_it_is_ful
 
 @virtual
 async def test_retention_overtakes_a_running_consumer(caplog: pytest.LogCaptureFixture) -> None:
-    app, numbers, seen = declare(retention_s=5)
+    app, numbers, seen = declare(retention_s=5, wait_for_groups=False)
     go = asyncio.Event()
 
     @numbers.subscribe(group="g")
@@ -292,7 +292,7 @@ async def test_consumer_memory_is_bounded_in_bytes() -> None:
     app = App("post")
     blobs, blob = Topic(app, "blobs", bytes, partitions=1), bytes(500_000)
 
-    @blobs.subscribe(group="g")
+    @blobs.subscribe(group="g", ordered=False)
     async def handle(_blob: bytes) -> None:
         raise Unavailable("not now")
 

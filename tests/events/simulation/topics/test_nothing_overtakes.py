@@ -15,7 +15,8 @@ from virtual import FaultyCluster, deploy, simulate, until, virtual
 from coterie import App, Retry, StrongMap, Transaction
 from coterie._core.ports.log import Record
 from coterie._core.ports.store import Commit, Put
-from coterie.errors import InvalidArgument, Unavailable
+from coterie._ops.doctor.doctor import doctor
+from coterie.errors import InvalidArgument, KeyReused, Unavailable
 from coterie.events import Event, Topic, View
 from coterie.events.storage.dead_letters import DeadLetters
 from coterie.events.storage.keys import TopicKeys
@@ -316,7 +317,7 @@ async def test_retention_keeps_a_dead_letter_until_it_is_resolved() -> None:
 async def test_retention_waits_for_a_group_or_says_that_it_does_not(
     waits: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
-    app, numbers, _ = declare(lambda _: "one", retention_s=5, wait_for_groups=waits)
+    app, numbers, _ = declare(lambda _: "one", retention_s=5, **({} if waits else {"wait_for_groups": False}))
     mended = asyncio.Event()
 
     @numbers.subscribe(group="g")
@@ -370,3 +371,71 @@ async def test_only_keys_with_events_in_the_outbox_are_routed_through_the_outbox
         await numbers.publish(0, id="first")
         await numbers.publish_many(range(1, 2 * KEYS))
         assert len((await cluster.log.read("post.numbers", 0, 0)).records) == 2 * KEYS - 2
+
+
+@pytest.mark.parametrize("ordered", [True, False])
+@virtual
+async def test_one_partition_keeps_the_order_of_events_without_a_key(ordered: bool) -> None:
+    app, numbers, seen = declare(None)
+
+    @numbers.subscribe(group="g", **({} if ordered else {"ordered": False}))
+    async def note(number: int) -> None:
+        await asyncio.sleep(1 / (1 + number))
+        seen.append(number)
+
+    async with FaultyCluster(app):
+        for number in range(20):
+            await publish(app, numbers, number, WAYS[number % 3])
+        await until(lambda: len(seen) == 20)
+    assert (seen == [*range(20)]) is ordered
+
+
+@virtual
+async def test_a_stuck_event_without_a_key_holds_up_only_the_others_without_one() -> None:
+    app, numbers, seen = declare(lambda number: "last" if number < 0 else "")
+    mended = asyncio.Event()
+
+    @numbers.subscribe(group="g")
+    async def note(number: int) -> None:
+        if number == 0 and not mended.is_set():
+            raise Unavailable("not yet")
+        seen.append(number)
+
+    async with FaultyCluster(app):
+        await numbers.publish_many([*range(2500), -1])
+        await until(lambda: seen == [-1])
+        mended.set()
+        await until(lambda: seen == [-1, *range(2500)])
+
+
+@virtual
+async def test_the_doctor_names_the_group_that_holds_retention_back() -> None:
+    app, numbers, _ = declare(retention_s=30)
+
+    @numbers.subscribe(group="mail")
+    async def send(_number: int) -> None:
+        raise Unavailable("the mail server is down")
+
+    async with FaultyCluster(app) as cluster:
+        await numbers.publish(1)
+        await asyncio.sleep(70)
+        report = await doctor(cluster.nodes[0].runtime)
+    [held] = [each for each in report.findings if each.area == "topics"]
+    assert (held.check, held.subjects) == ("retention_held", ("numbers", "mail"))
+
+
+@virtual
+async def test_a_known_id_with_another_event_is_refused() -> None:
+    app, numbers, _ = declare()
+    events = collect(numbers)
+    async with FaultyCluster(app) as cluster:
+        await numbers.publish(1, id="a", headers={"try": "1"})
+        await numbers.publish(1, id="a", headers={"try": "2"})
+        for number, key in ((2, "1"), (1, "other")):
+            with pytest.raises(KeyReused, match="the id 'a'"):
+                await numbers.publish(number, id="a", key=key)
+        without_digest = Put(TopicKeys(app.name).id("numbers", "older"), b"")
+        await cluster.nodes[0].runtime.ports.store.commit(Commit((without_digest,)))
+        await numbers.publish(3, id="older")
+        await asyncio.sleep(5)
+    assert values(events) == [1]

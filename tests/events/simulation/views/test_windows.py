@@ -42,7 +42,7 @@ async def note(txn: Transaction, key: str, count: int) -> None:
 
 counting: dict[str, Any] = {"fold": lambda n, _: n + 1, "initial": 0, "at": lambda c: c.time, "then": note}
 tumbling = View(app, clicks, into=counts, window=window, **counting)
-sliding = View(app, clicks, into=recent, window=Sliding(10, late_s=1, idle_s=2, most=4), **counting)
+sliding = View(app, clicks, into=recent, window=Sliding(10, late_s=1, idle_s=2, most=50), **counting)
 simulated = universe(app="test_windows:app", nodes=1, universes=1, shrink=0)
 
 
@@ -98,9 +98,16 @@ async def test_the_last_window_closes_and_all_state_expires(cluster: Cluster) ->
 @simulated
 async def test_an_event_out_of_order_counts_in_later_windows(world: World) -> None:
     await click("ada", 0, 10, 14, 5, then_wait_s=0)
-    await click("bob", *[14] * 6)
+    await click("bob", *[14] * 4)
     assert await calls.get("ada") == [1, 1, 2, *(2, 2, 3)]
-    assert await calls.get("bob") == [1, 2, 3, 4, 4, 4]
+    assert await calls.get("bob") == [1, 2, 3, 4]
+
+
+@on_cluster(app, needs_virtual_time=True)
+async def test_an_event_for_a_full_sliding_window_becomes_a_dead_letter() -> None:
+    await click("bob", *[0] * 52, then_wait_s=1)
+    assert await calls.get("bob") == [*range(1, 51)]
+    assert await dead_letters() == ["InvalidArgument"] * 2
 
 
 @pytest.mark.nightly

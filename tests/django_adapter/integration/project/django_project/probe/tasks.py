@@ -8,7 +8,7 @@ import django
 from django.db import DatabaseError, connection, transaction
 from orders.models import Order, Product
 
-from coterie import Retry
+from coterie import Retry, receive
 from coterie.django import app, db
 from coterie.events import Topic
 
@@ -30,6 +30,24 @@ async def note_later(word: str) -> int:
 def note_elsewhere(word: str) -> int:
     note.function(word)
     return os.getpid()
+
+
+@app.task(retry=Retry(attempts=3))
+def announce_until_it_works(word: str) -> None:
+    attempt = Product.objects.create(sku=f"attempt {Product.objects.count()}", stock=0).sku
+    with transaction.atomic():
+        news.sync.publish(word)
+        transaction.set_rollback(attempt == "attempt 0")
+    if attempt != "attempt 2":
+        raise ValueError(attempt)
+
+
+heard = app.signal("heard", str)
+
+
+@app.workflow
+async def listen() -> str:
+    return await receive(heard)
 
 
 @app.task
@@ -64,6 +82,8 @@ def misbehave(how: str) -> None:
         case "savepoint":
             with suppress(DatabaseError), transaction.atomic():
                 db.start(note, "lost")
+                note.sync.start("lost")
+                news.sync.publish("lost")
                 Product.objects.create(sku="nothing", stock=None)
 
 

@@ -16,7 +16,7 @@ from orders.models import Order
 from coterie._core.sql.schema import TABLES
 from coterie.django import app, db
 from coterie.django.testing import running_cluster
-from coterie.errors import CoterieError, InvalidArgument, InvalidConfiguration, NotRunning
+from coterie.errors import CoterieError, InvalidArgument, InvalidConfiguration, NotFound, NotRunning
 from coterie.testing import Cluster
 
 from . import tasks
@@ -71,6 +71,44 @@ class WithCluster:
         assert notes() == ["event", "kept"], notes()
         assert Order.objects.get(pk=run.sync.result()).sku == "kept"
 
+    def test_blocking_starts_publishes_and_signals_join_the_transaction(self) -> None:
+        def send(word: str) -> None:
+            tasks.note.sync.start(f"{word} start")
+            tasks.note.options(id=word).sync.start(word=f"{word} start with id")
+            tasks.note.sync.start_many([(f"{word} start_many",)], id=str)
+            tasks.news.sync.publish(f"{word} publish")
+            tasks.news.sync.publish_many([f"{word} publish_many"])
+            for _ in range(2):
+                tasks.news.sync.publish(f"{word} publish with id", id="once")
+            listener.signal(tasks.heard, word)
+
+        listener = tasks.listen.sync.start()
+        with suppress(ValueError), transaction.atomic():
+            send("lost")
+            raise ValueError
+        with transaction.atomic():
+            send("kept")
+        self.cluster.run_until_idle()
+        tasks.news.sync.publish("kept publish with id", id="once")
+        self.cluster.run_until_idle()
+        ways = "publish", "publish with id", "publish_many", "start", "start with id", "start_many"
+        assert notes() == [f"kept {way}" for way in ways]
+        assert listener.result() == "kept"
+
+    def test_a_retried_task_publishes_once_inside_atomic(self) -> None:
+        tasks.announce_until_it_works.sync("news")
+        self.cluster.run_until_idle()
+        assert notes() == ["news"]
+
+    def test_what_cannot_wait_for_the_commit_says_so(self) -> None:
+        with transaction.atomic():
+            run = tasks.note.sync.start("early")
+            with pytest.raises(NotFound, match="before the commit"):
+                run.result()
+            with pytest.raises(InvalidArgument, match="cannot be rolled back"):
+                tasks.note.sync.map(["early"])
+        assert Order.objects.get(pk=run.result()).sku == "early"
+
     def test_each_kind_of_task_sees_the_database_of_the_test(self) -> None:
         for task in (tasks.note_later, tasks.note_elsewhere, tasks.note_through_another):
             db.start(task, task.name)
@@ -105,6 +143,8 @@ class WithCluster:
             pytest.raises(InvalidArgument, match="belongs to the database 'other'"),
         ):
             db.start(tasks.note, "elsewhere")
+        with transaction.atomic("other"), pytest.raises(InvalidArgument, match="belongs to the database"):
+            tasks.note.sync.start("elsewhere")
         with pytest.raises(InvalidArgument):
             db.start(tasks.note, Order())
 
