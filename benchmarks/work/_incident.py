@@ -8,12 +8,15 @@ import time
 import msgspec
 from psycopg.sql import SQL, Identifier
 
-from coterie import App, step
+from coterie import App, Principal, step
+from coterie._core.kernel.authorization import OPERATOR
 from coterie._core.ports.store import ABSENT
 from coterie._core.ports.wire import to_failure
 from coterie._core.runs import transitions
 from coterie._core.runs.causes import Cause
 from coterie._core.runs.state import Parent, Routing, RunRecord, RunRequest
+from coterie._ops.http.api_keys import ApiKeys
+from coterie._ops.http.login import SESSION
 
 from ._postgres import Postgres
 
@@ -117,3 +120,10 @@ def copy_rows(postgres: Postgres, total: int) -> None:
         for first in range(ORIGINALS, total, ORIGINALS):
             sql.execute(copy, {"first": first, "later_s": SPAN_S * first / total})
     sql.execute("CHECKPOINT")
+
+
+async def console_session(url: str) -> tuple[str, str]:
+    """Return the name and the value of a cookie that logs an operator in to the console."""
+    async with app.connect(url) as connection:
+        who = Principal("console", "localhost", roles=(OPERATOR,))
+        return SESSION, await ApiKeys(connection.runtime, "session").create(who, 3600)

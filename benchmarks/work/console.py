@@ -18,7 +18,7 @@ from contextlib import ExitStack, asynccontextmanager
 from playwright.async_api import Browser, Page, async_playwright
 
 from .._harness import Goal, Row, Sample, compare, figure, main, percentile, start_node
-from ._incident import ORIGINALS, app, copy_rows, recount, store_runs
+from ._incident import ORIGINALS, app, console_session, copy_rows, recount, store_runs
 from ._postgres import Postgres
 
 TITLE = "The console in a browser"
@@ -65,6 +65,10 @@ async def console(browser: Browser, url: str) -> AsyncIterator[Page]:
     node = await start_node("benchmarks.work._incident:app", url, *options)
     page = await browser.new_page(base_url=f"http://{address}/console/")
     try:
+        name, value = await console_session(url)
+        await page.context.add_cookies(
+            [{"name": name, "value": value, "url": "https://127.0.0.1", "secure": True}]
+        )
         await page.add_init_script(_NOTE_TIMES)
         yield page
     finally:

@@ -34,7 +34,7 @@ from coterie._ops.admin.runs import count_runs, list_runs, run_chart, run_errors
 from coterie._ops.admin.workers import list_workers
 
 from .._harness import Goal, Row, Sample, compare, figure, main, start_node
-from ._incident import ORIGINALS, SPAN_S, app, copy_rows, relay, relayed, store_runs
+from ._incident import ORIGINALS, SPAN_S, app, console_session, copy_rows, relay, relayed, store_runs
 from ._postgres import Postgres
 
 TITLE = "Finding and counting runs, and pausing a queue"
@@ -153,28 +153,30 @@ async def measure_pause_behind_pooler(postgres: Postgres) -> Row:
         return await measure_pause("PgBouncer", f"postgresql://postgres@{pooler.address}/coterie?poll_s=1")
 
 
-def post(address: str, query: str) -> None:
+def post(address: str, cookie: str, query: str) -> None:
     """Make one request to the console's API."""
-    request = Request(f"http://{address}/console/api/{query}", b"{}", {"Content-Type": "application/json"})
+    request = Request(
+        f"http://{address}/console/api/{query}", b"{}", {"Content-Type": "application/json", "Cookie": cookie}
+    )
     with urlopen(request) as response:
         json.load(response)
 
 
-async def poll(address: str, query: str, closed: asyncio.Event) -> None:
+async def poll(address: str, cookie: str, query: str, closed: asyncio.Event) -> None:
     """Repeat a query as a tab of the console does."""
     while not closed.is_set():
-        took = await timed(asyncio.to_thread(post, address, query))
+        took = await timed(asyncio.to_thread(post, address, cookie, query))
         await wait_at_most(closed, max(_POLL_S, _PAUSE_FACTOR * took.value / 1000))
 
 
-async def throughput(address: str, queries: tuple[str, ...], seconds: float) -> Sample:
+async def throughput(address: str, cookie: str, queries: tuple[str, ...], seconds: float) -> Sample:
     """Return how many tasks the node runs each second while it also answers the queries."""
     closed = asyncio.Event()
     before = await relayed()
     began = time.perf_counter()
     async with asyncio.TaskGroup() as group:
         for query in queries:
-            group.create_task(poll(address, query, closed))
+            group.create_task(poll(address, cookie, query, closed))
         await asyncio.sleep(seconds)
         closed.set()
     tasks = await relayed() - before
@@ -189,11 +191,12 @@ async def measure_console(title: str, url: str, seconds: float) -> list[Row]:
     node = await start_node("benchmarks.work._incident:app", url, *options)
     samples: dict[str, list[Sample]] = {"closed": [], "open": []}
     try:
+        cookie = "=".join(await console_session(url))
         async with app.connect(url):
             await asyncio.gather(*(relay.start() for _ in range(50)))
             for _ in range(3):
-                samples["closed"].append(await throughput(address, (), seconds / 3))
-                samples["open"].append(await throughput(address, _CONSOLE_QUERIES, seconds))
+                samples["closed"].append(await throughput(address, cookie, (), seconds / 3))
+                samples["open"].append(await throughput(address, cookie, _CONSOLE_QUERIES, seconds))
     finally:
         node.kill()
         await node.wait()

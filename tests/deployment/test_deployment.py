@@ -319,7 +319,11 @@ async def test_signals_outputs_the_console_and_remote_control_work_across_contai
                 platform.start_worker(),
             )
             assert "Greetings from Rome" in await platform.manage("shell", "--command", TOUR)
-            nodes = deployment.workers[0].post("/console/api/nodes", {}).raise_for_status().json()
+            login = "coterie", "security", "login", "ada", "--role=coterie-observer"
+            bearer = {"authorization": "Bearer " + (await platform.manage(*login)).partition("#")[2].strip()}
+            cookie = deployment.workers[0].post("/login/link", None, bearer).headers["set-cookie"]
+            session = {"cookie": cookie.partition(";")[0]}
+            nodes = deployment.workers[0].post("/console/api/nodes", {}, session).raise_for_status().json()
             assert [node["answers"] for node in nodes] == [True, True]
             assert not deployment.workers[1].listening_ports()
             assert not list(deployment.workers[1].folder.iterdir())

@@ -1,7 +1,6 @@
 """The main job balances the books of the shop, and says so when those of a broken shop do not."""
 
 import ast
-import json
 import os
 import re
 import shlex
@@ -14,7 +13,9 @@ import urllib.request
 from pathlib import Path
 from typing import Any
 
+import httpx
 import pytest
+from logins import log_in
 from seeds import nightly
 
 KILL_NOTICED = re.compile(
@@ -80,10 +81,12 @@ def test_the_shop_stays_open_for_a_person_to_play_with(tmp_path: Path) -> None:
             assert line, printed
             printed.append(line.strip())
         follow, kill, _ = printed[-3:]
-        console = re.findall(r"http://\S+/console/", "\n".join(printed))[-1]
+        link = re.findall(r"http://\S+/login#\S+", "\n".join(printed))[-1]
+        console = link.partition("/login")[0] + "/console/"
+        session = log_in(link)
 
         def api(name: str, /, **arguments: object) -> Any:
-            return json.loads(ask(f"{console}api/{name} --json '{json.dumps(arguments)}'"))
+            return httpx.post(f"{console}api/{name}", json=arguments, headers=session, timeout=None).json()
 
         assert ask(follow)
         while not (api("run_overview")["counts"]["parked"] and api("topics")[0]["dead_letters"]):

@@ -11,7 +11,9 @@ from cryptography.fernet import Fernet
 
 from coterie import App, Retry, receive, step
 from coterie._core.node import Node, NodeConfig
+from coterie._core.ports.context import Principal
 from coterie._ops.admin.registry import endpoints
+from coterie._ops.http.api_keys import ApiKeys
 from coterie.events import Topic
 from coterie.services import service
 
@@ -93,6 +95,12 @@ class Api:
         return found
 
 
+async def log_in(node: Node, http: httpx.AsyncClient) -> None:
+    """Give `http` the session that the link of `--console` begins."""
+    who = Principal("console", "localhost", roles=("coterie-operator",))
+    http.headers["cookie"] = f"__Host-coterie={await ApiKeys(node.runtime, 'session').create(who, 600)}"
+
+
 @asynccontextmanager
 async def serving(token: str = "", **gateway: Any) -> AsyncIterator[tuple[Node, Api]]:
     gateway.setdefault("console", None if gateway else True)
@@ -102,6 +110,8 @@ async def serving(token: str = "", **gateway: Any) -> AsyncIterator[tuple[Node, 
     await node.start()
     try:
         async with httpx.AsyncClient(base_url=node.http_address, timeout=60, verify=False) as http:
+            if gateway["console"] and not token:
+                await log_in(node, http)
             yield node, Api(http)
     finally:
         await node.close()

@@ -1,6 +1,5 @@
 """Who gets into the console, who does not, and what is logged."""
 
-import asyncio
 from typing import Any
 
 import httpx
@@ -22,29 +21,22 @@ async def sign_in(node: Node, api: Api, role: str) -> None:
     api.http.headers["authorization"] = f"Bearer {key}"
 
 
-async def test_without_a_login_only_a_local_browser_gets_in() -> None:
+async def test_a_local_console_needs_a_session_and_a_page_of_its_own() -> None:
     lax = {
         "origins": ["https://shop.example"],
         "trusted_hosts": ["127.0.0.1", "shop.example"],
     }
     async with serving(console=True, **lax) as (node, api):
         for header, value in {
-            "host": "shop.example",
+            "host": "other.example",
             "origin": "https://shop.example",
             "sec-fetch-site": "same-site",
             "content-type": "text/plain",
-            "x-forwarded-for": "127.0.0.1",
-            "forwarded": "for=192.0.2.1",
-            "x-real-ip": "192.0.2.1",
-            "via": "1.1 proxy",
+            "cookie": "",  # A proxy on loopback may leave no other trace.
         }.items():
             reply = await api.http.post("/console/api/put_entry", json=WRITE, headers={header: value})
-            assert reply.status_code in {403, 415}, header
+            assert reply.status_code in {401, 403, 415}, header
         assert (await api.http.get("/console/api/put_entry")).status_code == 405
-        reader, writer = await asyncio.open_connection("127.0.0.1", api.http.base_url.port)
-        writer.write(b"GET /console/ HTTP/1.0\r\nHost: 127.0.0.1\r\n\r\n")  # As a bare nginx sends it.
-        assert b" 403 " in await reader.readline()
-        writer.close()
         assert await stock.get("tea") is None
         await api("put_entry", **WRITE)
         assert node.console_address == f"{node.http_address}/console/"
@@ -68,7 +60,7 @@ async def test_the_console_is_off_on_a_publicly_reachable_address(settings: dict
 
 @pytest.mark.parametrize(
     ("console", "client", "status"),
-    [(None, "127.0.0.1", 404), (True, "192.0.2.1", 403), (True, "127.0.0.1", 200)],
+    [(None, "127.0.0.1", 404), (True, "192.0.2.1", 403), (True, "127.0.0.1", 401)],
 )
 async def test_access_to_a_mounted_console_depends_on_the_setting_and_the_client(
     console: bool | None, client: str, status: int

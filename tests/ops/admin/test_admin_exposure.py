@@ -4,10 +4,12 @@ import json
 import subprocess
 import sys
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 import httpx
 import pytest
+from logins import log_in
 
 from coterie import App, Retry, step
 from coterie._core.node import Node, NodeConfig
@@ -15,17 +17,32 @@ from coterie._ops.admin.run_details import show_run
 from coterie._ops.admin.runs import list_runs
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize(
-    ("command", "status"), [("run", 404), ("up --nodes 1", 404), ("up --nodes 1 --console", 200)]
+    "command",
+    [
+        pytest.param("run --console", marks=pytest.mark.ci),
+        *(
+            pytest.param(each, marks=pytest.mark.nightly)
+            for each in ("run", "up --nodes 1", "up --nodes 1 --console")
+        ),
+    ],
 )
-def test_an_unattended_node_has_a_console_only_on_request(command: str, status: int, tmp_path: Path) -> None:
+def test_an_unattended_node_has_a_console_only_on_request_and_with_a_login(
+    command: str, tmp_path: Path
+) -> None:
     program = str(Path(__file__).with_name("admin_sample.py"))
     line = sys.executable, "-m", "coterie", *command.split(), program, "--http=127.0.0.1:0", "--json"
     with subprocess.Popen(line, cwd=tmp_path, stdout=subprocess.PIPE) as process:
         try:
             ready = next(each for each in map(json.loads, process.stdout or ()) if each["event"] == "ready")
-            assert httpx.post(f"{ready['http']}/console/api/nodes", json={}, timeout=60).status_code == status
+            ask = partial(httpx.post, f"{ready['http']}/console/api/nodes", json={}, timeout=60)
+            if "--console" in command:
+                assert ask().status_code == 401
+                assert ask(headers=log_in(ready["login"])).status_code == 200
+                with pytest.raises(httpx.HTTPStatusError):
+                    log_in(ready["login"])
+            else:
+                assert (ask().status_code, ready["login"]) == (404, "")
         finally:
             process.terminate()
             process.communicate()

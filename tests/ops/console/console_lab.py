@@ -11,10 +11,12 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
 import httpx
+from logins import log_in
 from playwright.sync_api import Browser, Locator, Page, expect, sync_playwright
 from requirements import program
 
@@ -61,6 +63,15 @@ class Shop:
     def url(self, node: str = "") -> str:
         return wait_until(lambda: self.starts(node or f"{self.app}-1"))[-1]["http"]
 
+    @cached_property
+    def session(self) -> dict[str, str]:
+        """The header of a session, which is valid on all nodes."""
+        return log_in(self.starts(f"{self.app}-1")[-1]["login"])
+
+    def log_in(self, page: Page) -> None:
+        name, _, value = self.session["cookie"].partition("=")
+        page.context.add_cookies([{"name": name, "value": value, "url": "https://127.0.0.1", "secure": True}])
+
     def call(self, method: str, node: str = "shop-1", **arguments: Any) -> Any:
         url = f"{self.url(node)}/Shop/{method}"
         response = httpx.post(url, json=arguments, timeout=PATIENCE_S).raise_for_status()
@@ -69,7 +80,11 @@ class Shop:
     def ask(self, query: str, **arguments: Any) -> Any:
         """Return the result of one of the console's queries."""
         url = f"{self.url()}/console/api/{query}"
-        return httpx.post(url, json=arguments, timeout=PATIENCE_S).raise_for_status().json()
+        return (
+            httpx.post(url, json=arguments, headers=self.session, timeout=PATIENCE_S)
+            .raise_for_status()
+            .json()
+        )
 
     def buy(self, order: str, sku: str = "tea", postcode: str = "10115", node: str = "shop-1") -> None:
         self.call("buy", node, order={"id": order, "sku": sku, "postcode": postcode})
@@ -145,12 +160,13 @@ def wait_loaded(page: Page) -> None:
 
 
 @contextmanager
-def strict_page(browser: Browser, url: str) -> Iterator[Page]:
-    """A page of the console at `url`. Fails if a script throws or breaks the content security policy."""
+def strict_page(browser: Browser, shop: Shop) -> Iterator[Page]:
+    """A page of the console of `shop`. Fails if a script throws or breaks the content security policy."""
     errors: list[object] = []
-    with browser.new_context(base_url=f"{url}/console/", reduced_motion="reduce") as context:
+    with browser.new_context(base_url=f"{shop.url()}/console/", reduced_motion="reduce") as context:
         context.set_default_timeout(1000 * PATIENCE_S)
         page = context.new_page()
+        shop.log_in(page)
         page.on("pageerror", lambda error: errors.append(error.stack))
         page.on("console", lambda line: "Content Security Policy" in line.text and errors.append(line.text))
         yield page

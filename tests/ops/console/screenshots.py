@@ -45,7 +45,9 @@ def main() -> None:
         print(f"Running the pipeline in papers.py, for about {REVIEW_S + 20} seconds")
         papers.shell(f"python shop.py {REVIEW_S}")
         time.sleep(5)
-        shoot_all(browser.new_page(base_url=f"{papers.url()}/console/", reduced_motion="reduce"))
+        page = browser.new_page(base_url=f"{papers.url()}/console/", reduced_motion="reduce")
+        papers.log_in(page)
+        shoot_all(page)
 
 
 if __name__ == "__main__":

@@ -48,7 +48,7 @@ def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
 
 @pytest.fixture
 def page(browser: Browser, shop: Shop) -> Iterator[Page]:
-    with strict_page(browser, shop.url()) as page:
+    with strict_page(browser, shop) as page:
         yield page
 
 
@@ -319,7 +319,8 @@ def test_a_team_with_only_jobs_sees_its_queues_and_retries_what_has_failed(
         office.shell("python shop.py")
         requested: set[str] = set()
         page.on("request", lambda request: requested.add(request.url.rpartition("/")[2]))
-        page.goto(f"{office.url()}/console/")
+        page.goto(office.starts("shop-1")[-1]["login"])
+        button(page, "Log in with this link").click()
         menu = ["Runs2 problems", "Queues", "Workers", "Errors", "Health2 problems"]
         expect(page.locator("nav a")).to_have_text(menu)
         page.get_by_role("link", name="Health").click()
@@ -370,6 +371,7 @@ def test_an_operator_works_through_an_incident(page: Page, tmp_path: Path) -> No
     with running_shop(tmp_path, 1, program="incident.py") as shop:
         shop.shell(f"python shop.py {orders}")
         page.set_viewport_size({"width": 1280, "height": 1000})
+        shop.log_in(page)
         page.goto(f"{shop.url()}/console/#runs")
         expect(page.get_by_role("link", name=f"Failed {orders * 9 // 10:,}")).to_be_visible()
         errors = panel(page, "Error groups")
@@ -396,6 +398,7 @@ def test_an_outage_is_retried_without_the_declined_cards(page: Page, tmp_path: P
     with running_shop(tmp_path, 1, "--queues=default", program="payments.py") as shop:
         shop.shell("python shop.py")
         page.set_viewport_size({"width": 1280, "height": 1200})
+        shop.log_in(page)
         page.goto(f"{shop.url()}/console/#runs")
         chart = panel(page, "Ended")
         expect(chart).to_contain_text("261 failed")

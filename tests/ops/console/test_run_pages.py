@@ -49,7 +49,7 @@ def papers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
 
 @pytest.fixture
 def page(browser: Browser, papers: Shop) -> Iterator[Page]:
-    with strict_page(browser, papers.url()) as page:
+    with strict_page(browser, papers) as page:
         yield page
 
 
@@ -73,7 +73,7 @@ def test_a_bug_is_found_and_its_run_continues_without_the_command_line(
 ) -> None:
     with (
         running_shop(tmp_path, 1, program="papers.py", app="papers") as papers,
-        strict_page(browser, papers.url()) as page,
+        strict_page(browser, papers) as page,
     ):
         page.goto("")
         form = open_start(page, "ingest")
@@ -102,7 +102,7 @@ def test_a_bug_is_found_and_its_run_continues_without_the_command_line(
 
     code = tmp_path / "shop.py"
     code.write_text(code.read_text().replace('{"en": "porter",', '{"fr": "savoy", "en": "porter",'))
-    with running_shop(tmp_path, 1, app="papers") as papers, strict_page(browser, papers.url()) as page:
+    with running_shop(tmp_path, 1, app="papers") as papers, strict_page(browser, papers) as page:
         page.goto(f"#{address}")
         expect(page.locator("main .primary")).to_have_text("Retry from step 6")
         act(page, "Retry from step 6")
@@ -306,7 +306,7 @@ def test_a_run_says_which_app_it_waits_for_and_links_to_its_run_there(
     browser: Browser, tmp_path: Path
 ) -> None:
     (tmp_path / "shop.py").write_text(CALLER)
-    with running_shop(tmp_path, 1, app="caller") as caller, strict_page(browser, caller.url()) as page:
+    with running_shop(tmp_path, 1, app="caller") as caller, strict_page(browser, caller) as page:
         page.goto(f"#runs?run={caller.ask('start_run', name='file_away')['result']['run']}")
         expect(fact(page, "Waits for")).to_contain_text("archive")
         there = re.compile(r"^http://127.0.0.1:9/archive/console/#runs\?run=keep%2F\w+$")
@@ -366,7 +366,7 @@ async def stuck() -> None:
 def test_the_page_blames_the_right_code_and_offers_what_works(browser: Browser, tmp_path: Path) -> None:
     code = tmp_path / "shop.py"
     code.write_text(TRICKY)
-    with running_shop(tmp_path, 1, app="tricky") as tricky, strict_page(browser, tricky.url()) as page:
+    with running_shop(tmp_path, 1, app="tricky") as tricky, strict_page(browser, tricky) as page:
         for name in ("stuck", "trip"):
             tricky.ask("start_run", name=name, id="1")
         page.goto("#runs?run=stuck/1")
@@ -380,7 +380,7 @@ def test_the_page_blames_the_right_code_and_offers_what_works(browser: Browser, 
         address = urlsplit(page.url).fragment
 
     code.write_text(TRICKY.replace('"old"', '"new"').replace("1 / 0", ""))
-    with running_shop(tmp_path, 1, app="tricky") as tricky, strict_page(browser, tricky.url()) as page:
+    with running_shop(tmp_path, 1, app="tricky") as tricky, strict_page(browser, tricky) as page:
         page.goto(f"#{address}")
         act(page, "Accept changes and retry")
         expect(status(page)).to_have_text("Done")

@@ -99,7 +99,7 @@ def revoke(program: CliProgram, id: _KeyId, *, sessions: _Sessions = False) -> N
 def login(program: CliProgram, name: str, *, roles: Roles = (), url: str = "") -> None:
     """Print a link that logs a browser in as user:NAME. The link works once, within ten minutes.
 
-    Nodes accept the link if coterie.toml has login = true in [gateway]. The user may see the gateway's pages.
+    Nodes accept the link with --console, or login = true in [gateway]. The user may see the gateway's pages.
     Viewing the console needs --role coterie-observer, and acting in it needs --role coterie-operator.
 
     Options:

@@ -55,7 +55,7 @@ class Board:
             echo(f"{child.name} (pid {child.pid}) {event}  {more}".rstrip())
         if facts.get("console") and not self._console_shown and all(each.url for each in self._children):
             self._console_shown = True
-            self.tell("console", f"console: {self._children[0].url}/console/")
+            self.tell("console", f"console: {facts.get('login') or facts['console']}")
 
     def note(self, child: NodeProcess, text: str) -> None:
         """Forward a line that the application printed on the node `child`."""

@@ -51,7 +51,7 @@ def test_greet(cluster):
 _FILES = {"tasks.py": _PROGRAM, "coterie.toml": _SETTINGS, "test_tasks.py": _TEST}
 
 _NEXT = """\
-  coterie up --nodes 1 --reload    # runs the tasks, and prints the address of the console
+  coterie up --nodes 1 --reload    # runs the tasks, and prints a link to the console
   python tasks.py                  # in another terminal: starts one, and prints its result
   python -m pytest                 # tests it; needs `pip install pytest`"""
 

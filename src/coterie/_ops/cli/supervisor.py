@@ -241,7 +241,9 @@ class ProcessSupervisor:
                 child.url = event.get("http", child.url)
                 child.was_ready = child.was_ready or child.state == "ready"
                 facts = {
-                    key: event[key] for key in ("id", "http", "addresses", "wire", "console") if key in event
+                    key: event[key]
+                    for key in ("id", "http", "addresses", "wire", "console", "login")
+                    if key in event
                 }
                 self._show(child, child.state, **facts)
 

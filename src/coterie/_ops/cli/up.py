@@ -12,7 +12,7 @@ from msgspec import Meta
 
 from coterie._core.concurrency.loops import run_async
 from coterie._core.errors import InvalidConfiguration, Outcome, Unavailable
-from coterie._core.kernel.settings.addresses import is_loopback, parse_advertise
+from coterie._core.kernel.settings.addresses import parse_advertise
 from coterie._core.kernel.settings.config import OPTIONS, app_variable, options_of
 from coterie._core.node import App, NodeConfig
 from coterie._core.node.default_engine import require_engine
@@ -54,7 +54,7 @@ def command(
         --restart: Restart a node that has died.
         --reload: Restart the nodes whenever a Python file of the program changes. For development.
         --zones A,B,C: Spread the nodes over these zones.
-        --console: Serve the console without a login. Never use this behind a proxy.
+        --console: Serve the console, and print a link that logs a browser in. The default in a terminal.
 
     Examples:
         coterie up examples/shop.py --nodes 3                     # http://127.0.0.1:8400, :8401, :8402
@@ -74,7 +74,7 @@ def command(
         configs = [
             dataclasses.replace(each, zone=zone) for each, zone in zip(configs, cycle(zones.split(",")))
         ]
-    flags = ["--console"] if console or (sys.stdout.isatty() and not _looks_deployed(app, config)) else []
+    flags = ["--console"] if console or sys.stdout.isatty() else []
 
     # Pass the settings in the environment, where other users of the machine cannot see the secrets.
     known = all_options(app._extensions)
@@ -109,11 +109,6 @@ def _own_environment(config: NodeConfig, index: int) -> dict[str, str]:
             if option.per_node:
                 own[option.environment] = _address(getattr(part, option.name), index)
     return own
-
-
-def _looks_deployed(app: App, config: NodeConfig) -> bool:
-    has_peers = not config.listen.startswith(("unix:", "memory:")) and not is_loopback(config.listen)
-    return has_peers or app.authorizer.is_restrictive or "trusted_hosts" in config.gateway
 
 
 def node_config(app: str, config: NodeConfig, index: int) -> NodeConfig:

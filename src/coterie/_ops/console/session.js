@@ -4,7 +4,7 @@ import { credentials } from "./api.js";
 import { h, redraw } from "./dom.js";
 import { quote } from "./format.js";
 import { live, refresh } from "./live.js";
-import { button, command, link, problem, prose, remark, row } from "./widgets.js";
+import { button, command, problem, prose, remark, row } from "./widgets.js";
 
 /** @import { About } from "coterie-api" */
 
@@ -63,9 +63,8 @@ export function loginPage(error) {
     {},
     h("h1", {}, error.status === 401 ? "Log in to see the console." : "You may not use this console."),
     remark(
-      "If this node has logins, use its ",
-      link("../login", "login page"),
-      prose(", or the link that `coterie security login APP NAME --role coterie-operator` prints."),
+      prose("Open the link that `--console` has printed, or get a new one with "),
+      prose("`coterie security login APP NAME --role coterie-operator`."),
     ),
     h(
       "form",

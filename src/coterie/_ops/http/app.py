@@ -22,6 +22,7 @@ from .authentication import AuthenticatingAccess
 from .config import GatewayConfig
 from .exchange import JSON, Exchange, WebSocketExchange
 from .guard import RequestGuard
+from .login import LOGIN_PATHS
 from .operators import Console, ConsoleParts
 from .problems import NO_ROUTE, PROBLEM_HEADERS, Problem, ResponseHeaders, internal_problem, problem_of
 from .request import Disconnected, Receive, Scope, Send, check_head
@@ -66,14 +67,17 @@ class Gateway:
         """Authenticates and authorizes callers."""
         self.on_shutdown: list[Callable[[], None]] = []
         """Callbacks that run when the node shuts down, to stop streams that would otherwise stay open."""
-        self.console_off: str = _why_no_console(config, runtime, mounted=mounted)
+        self.console_off: str = _why_no_console(config, runtime)
         """Why the console is not served; empty if it is."""
         self.sources: list[Callable[[], Iterable[Family]]] = []
         """Functions that return further metrics, such as those of the server."""
         self._runtime = runtime
         self._ready = ready
         self._collect = collect
-        self._console = Console(runtime, config, self.access, console)
+        self._console_access = self.access
+        if config.has_console_login and not self.console_off:
+            self._console_access = AuthenticatingAccess(config, runtime, mounted=mounted, for_console=True)
+        self._console = Console(runtime, config, self._console_access, console)
         self._routes: dict[str, Route] = {}
         self._prefixes: list[str] = []
         self.add_routes({"/healthz": Route(self._health), "/readyz": Route(self._readiness)})
@@ -196,11 +200,12 @@ class Gateway:
         # Health checks bypass the request limit. Otherwise a busy node would be restarted.
         if exchange.path not in OPEN_PATHS and not is_websocket:
             self._admit(exchange.guard)
+        access = self._console_access if exchange.path in LOGIN_PATHS else self.access
         if not exchange.websocket and f"{exchange.path}/".startswith("/console/"):
             if self.console_off:
                 raise NotFound("the console is disabled", hint=self.console_off)
             await self._console.answer(exchange)
-        elif await self.access.check(exchange):
+        elif await access.check(exchange):
             if exchange.websocket and not is_websocket:
                 raise NotFound("there is no WebSocket at this path")
             if route is None:
@@ -241,7 +246,8 @@ class Gateway:
         await exchange.respond(503 if reasons else 200, JSON, msgspec.json.encode(facts))
 
     async def _metrics(self, exchange: Exchange) -> None:
-        self.access.authorize(exchange, "view", "metrics")
+        if self.config.secured or self.mounted:  # Otherwise only this machine can ask, and has no credential.
+            self.access.authorize(exchange, "view", "metrics")
         if await exchange.is_read():
             accept = exchange.headers.get(b"accept", b"").decode("latin-1")
             text, content_type = render(self._collect(self.collect()), accept)
@@ -301,27 +307,21 @@ class Gateway:
 
 
 def _access(config: GatewayConfig, runtime: Runtime, *, mounted: bool) -> Access:
-    is_restricted = runtime.operations.is_restricted
-    # The application's server may listen on any address. Without a token, plain `Access` would treat unknown
-    # callers as the app itself.
-    if config.has_principals or (mounted and is_restricted and not config.token):
+    # Without a token, plain `Access` would treat unknown callers as the app itself.
+    if config.has_principals or (runtime.operations.is_restricted and not config.token):
         return AuthenticatingAccess(config, runtime, mounted=mounted)
     return Access(config, runtime, mounted=mounted)
 
 
-def _why_no_console(config: GatewayConfig, runtime: Runtime, *, mounted: bool) -> str:
+def _why_no_console(config: GatewayConfig, runtime: Runtime) -> str:
     """Return a hint on how to enable the console, or an empty string if the console is enabled."""
     if config.console is False or not runtime.node:
         return "it needs a node, and [gateway] must not have console = false"
-    if config.has_principals:
+    if config.has_principals or config.has_console_login:
         return ""
     login = "set login = true in [gateway], and use `coterie security login`"
     # Holding the token does not make a caller an operator.
-    if config.token or (mounted and runtime.operations.is_restricted):
-        return login
-    # A proxy on loopback can look exactly like a local browser, so the operator must confirm that there is no
-    # proxy.
-    return "" if config.console else f"{login}; or, without a proxy, use --console or console = true"
+    return login if config.token else f"pass --console, which prints a login link; or {login}"
 
 
 async def _lifespan(receive: Receive, send: Send) -> None:

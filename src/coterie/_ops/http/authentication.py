@@ -26,7 +26,9 @@ ANONYMOUS = Principal("anonymous", "")
 class AuthenticatingAccess(Access):
     """Access control through the app's `Authorizer`. Only the node's own token acts as the app itself."""
 
-    def __init__(self, config: GatewayConfig, runtime: Runtime, *, mounted: bool = False) -> None:
+    def __init__(
+        self, config: GatewayConfig, runtime: Runtime, *, mounted: bool = False, for_console: bool = False
+    ) -> None:
         super().__init__(config, runtime, mounted=mounted)
         self._runtime = runtime
         self._authorizer = runtime.app.authorizer
@@ -40,7 +42,7 @@ class AuthenticatingAccess(Access):
                 raise InvalidConfiguration(
                     f"[gateway.oidc] requires the package {error.name}", hint=hint
                 ) from None
-        self._login = Login(runtime, config, self.audit) if config.login else None
+        self._login = Login(runtime, config, self.audit) if config.login or for_console else None
         self._recheck_s = config.heartbeat_s
 
     async def check(self, exchange: Exchange) -> bool:

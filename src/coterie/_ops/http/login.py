@@ -15,6 +15,7 @@ from .exchange import Exchange
 from .request import cookie
 
 SESSION = "__Host-coterie"
+LOGIN_PATHS = _PAGE, _LINK, _LOGOUT = "/login", "/login/link", "/logout"
 # A login link carries its secret in the URL fragment, which never reaches a server log. Using the link takes
 # a click, so neither a link preview nor another site can log a user in.
 _FORM = Template(
@@ -24,7 +25,7 @@ const link = location.hash.slice(1), find = (id) => document.getElementById(id);
 history.replaceState(null, "", location.pathname);
 async function post(path, headers) {
   const response = await fetch(path, {method: "POST", headers});
-  if (response.ok) location.replace("./");
+  if (response.ok) location.replace(find("in").value);
   else find("error").textContent = (await response.json()).detail;
 }
 find("in").hidden = !link;
@@ -42,10 +43,11 @@ class Login:
         self.sessions: ApiKeys = ApiKeys(runtime, "session")
         self._runtime = runtime
         self._session_s = config.session_s
+        self._home = "console/" if config.has_console_login else "./"
         self.routes: dict[str, tuple[str, Callable[[Exchange], Awaitable[None]]]] = {
-            "/login": ("GET", self._form),
-            "/login/link": ("POST", self._use_link),
-            "/logout": ("POST", self._log_out),
+            _PAGE: ("GET", self._form),
+            _LINK: ("POST", self._use_link),
+            _LOGOUT: ("POST", self._log_out),
         }
 
     async def answer(self, exchange: Exchange) -> None:
@@ -59,7 +61,7 @@ class Login:
             await exchange.answer_other_method(method.encode())
 
     async def _form(self, exchange: Exchange) -> None:
-        parts = [element("button", "Log in with this link", id="in")]
+        parts = [element("button", "Log in with this link", id="in", value=self._home)]
         if cookie(exchange.headers, SESSION):
             parts.append(element("button", "Log out", id="out"))
         parts.append(

@@ -10,7 +10,6 @@ import contextvars
 import functools
 import gzip
 import hashlib
-import re
 from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
 from types import SimpleNamespace
@@ -38,8 +37,8 @@ from coterie._core.telemetry.logs import redact
 
 from ..admin.about import about
 from ..admin.registry import TRAIL, Endpoint, Preview, Trail, endpoints
-from .access import Access, is_from_loopback
-from .config import LOOPBACK_HOSTS, GatewayConfig
+from .access import Access
+from .config import GatewayConfig
 from .exchange import JSON, Exchange
 from .problems import HttpError
 from .request import read_body
@@ -57,7 +56,6 @@ _HEADERS = [
     (b"cross-origin-resource-policy", b"same-origin"),
 ]
 _TYPES = {".html": b"text/html", ".css": b"text/css", ".js": b"text/javascript", ".svg": b"image/svg+xml"}
-_FROM_PROXIES = (b"forwarded", b"x-forwarded-", b"x-real-ip", b"via")
 _VALUES = ("value", "arguments")
 """The arguments that may contain secrets, and so are masked in the audit log, unless they are a filter."""
 _REVISION = b"coterie-revision"
@@ -134,8 +132,6 @@ class Console:
     async def answer(self, exchange: Exchange) -> None:
         """Answer a request, or raise the error that the client should receive."""
         exchange.extra += _HEADERS
-        if not self._config.has_principals:
-            _require_local(exchange, self._access)
         if not exchange.path.startswith("/console/api/"):
             await _send_file(exchange, _files(self._parts.folders))
             return
@@ -151,7 +147,7 @@ class Console:
         arguments, reason = _decode(endpoint, body)
         if endpoint.reveals_data(arguments):
             self._access.authorize(exchange, "manage", "the cluster")
-        who = "console:localhost" if exchange.principal is None else str(exchange.principal)
+        who = str(exchange.principal)
         result: object
         if previews:
             result = await self._preview(endpoint, arguments, who)
@@ -161,7 +157,7 @@ class Console:
             result = msgspec.structs.replace(
                 await about(self._runtime),
                 pages=[name for name in _files(self._parts.folders) if name.endswith(".page.js")],
-                principal="" if exchange.principal is None else who,
+                principal=who if self._config.has_principals else "",
                 may_act=self._access.admits(exchange, "manage", "the cluster"),
             )
         else:
@@ -178,8 +174,7 @@ class Console:
             raise HttpError(415, "the body must be JSON", hint="send `Content-Type: application/json`")
         await self._access.check(exchange)
         self._access.authorize(exchange, "view", "console")
-        who = exchange.principal
-        if self._config.has_principals and who is None:
+        if exchange.principal is None:
             self._access.denied("view", "console", "the http_token does not grant access to the console")
             raise PermissionDenied(
                 "the http_token does not grant access to the console", hint="use `coterie security login`"
@@ -344,20 +339,6 @@ def _decode(endpoint: Endpoint, body: bytes) -> tuple[dict[str, object], str]:
         return msgspec.structs.asdict(msgspec.convert(given, endpoint.arguments)), reason
     except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
         raise InvalidArgument(f"the arguments of {endpoint.function.__name__} are invalid: {error}") from None
-
-
-def _require_local(exchange: Exchange, access: Access) -> None:
-    """Raise `PermissionDenied` unless the request appears to come from this machine, with no proxy."""
-    scope = exchange.scope
-    headers = exchange.headers
-    host = re.sub(r":\d+$", "", headers.get(b"host", b"").decode("latin-1").lower())
-    proxied = scope.get("http_version") == "1.0" or any(name.startswith(_FROM_PROXIES) for name in headers)
-    if host not in LOOPBACK_HOSTS or not is_from_loopback(exchange) or proxied:
-        access.denied("view", "console", "the request does not come straight from this machine")
-        raise PermissionDenied(
-            "without a login, the console accepts only direct requests from this machine, not proxied ones",
-            hint="open it at 127.0.0.1; or set login = true in [gateway], and use `coterie security login`",
-        )
 
 
 @functools.cache

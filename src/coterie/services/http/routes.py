@@ -51,15 +51,10 @@ class ServiceRoutes:
         self._replies_s = runtime.config.of(ServiceSettings).replies_s
         self._documents: dict[str, bytes] = {}
         gateway.on_shutdown.append(self._workflows.dispatcher.cutoff.end)
-        if (
-            runtime.operations.is_restricted
-            and not config.has_principals
-            and (config.token or not gateway.mounted)
-        ):
+        if runtime.operations.is_restricted and config.token and not config.has_principals:
             _log.warning(
-                "the app's rules do not apply over HTTP: %s may call every method. "
-                "To enforce them, set api_keys, oidc, login or client_ca in [gateway]",
-                "whoever has the http_token" if config.token else "every local program, including a proxy,",
+                "the app's rules do not apply over HTTP: whoever has the http_token may call every method. "
+                "To enforce them, set api_keys, oidc, login or client_ca in [gateway]"
             )
 
     def handlers(self) -> dict[str, Callable[[Exchange], Awaitable[None]]]:

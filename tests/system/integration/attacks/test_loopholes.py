@@ -94,10 +94,24 @@ async def test_a_mounted_gateway_enforces_rules_without_any_setting() -> None:
     assert [answer.status_code for answer in answers] == [200, 401, 401]
 
 
+@pytest.mark.parametrize("settings", [{}, {"console": True}])
+async def test_a_node_without_authentication_enforces_rules_and_serves_metrics(settings: Any) -> None:
+    config = NodeConfig(engine="memory:", http="127.0.0.1:0", gateway=settings)
+    node = Node(guarded_shop.app, config)
+    await node.start()
+    try:
+        async with httpx.AsyncClient(base_url=node.http_address) as web:
+            answers = [await web.post(f"/Shop/{name}") for name in ("echo", "buy", "private")]
+            answers.append(await web.get("/metrics"))
+    finally:
+        await node.close()
+    assert [answer.status_code for answer in answers] == [200, 401, 401, 200]
+
+
 @pytest.mark.parametrize("settings", [{}, {"token": "t" * 16}, {"api_keys": True}])
 async def test_a_gateway_that_ignores_rules_says_so(settings: Any, caplog: pytest.LogCaptureFixture) -> None:
     async with served(**settings):
-        assert ("rules do not apply over HTTP" in caplog.text) != ("api_keys" in settings)
+        assert ("rules do not apply over HTTP" in caplog.text) == ("token" in settings)
 
 
 @pytest.mark.parametrize("kind", ["API key", "session"])
