@@ -50,7 +50,7 @@ async def sender() -> None:
     town = random.choice("abde")
     match random.randrange(4):
         case 0:
-            await parcels.publish(town, id=str(random.randrange(8)))
+            await parcels.publish(town, id=f"{town}-{random.randrange(3)}")
         case 1:
             await parcels.publish(town, after_s=random.choice((2, 86400)))
         case _:
