@@ -246,8 +246,7 @@ class Gateway:
         await exchange.respond(503 if reasons else 200, JSON, msgspec.json.encode(facts))
 
     async def _metrics(self, exchange: Exchange) -> None:
-        if self.config.secured or self.mounted:  # Otherwise only this machine can ask, and has no credential.
-            self.access.authorize(exchange, "view", "metrics")
+        self.access.authorize(exchange, "view", "metrics")
         if await exchange.is_read():
             accept = exchange.headers.get(b"accept", b"").decode("latin-1")
             text, content_type = render(self._collect(self.collect()), accept)

@@ -21,6 +21,8 @@ from .request import cookie
 lazy from .oidc import Issuer
 
 ANONYMOUS = Principal("anonymous", "")
+_VIEWS = (("view", "pages"), ("view", "metrics"))
+"""What a node without authentication shows to its own machine, whether or not the app has rules."""
 
 
 class AuthenticatingAccess(Access):
@@ -44,6 +46,7 @@ class AuthenticatingAccess(Access):
                 ) from None
         self._login = Login(runtime, config, self.audit) if config.login or for_console else None
         self._recheck_s = config.heartbeat_s
+        self._open_to_all = () if config.secured or mounted else _VIEWS
 
     async def check(self, exchange: Exchange) -> bool:
         if self._answers_preflight(exchange):
@@ -107,7 +110,7 @@ class AuthenticatingAccess(Access):
 
     def authorize(self, exchange: Exchange, action: str, target: str) -> None:
         who = exchange.principal
-        if who is None:
+        if who is None or (action, target) in self._open_to_all:
             return
         reason = self._authorizer.admit(who, action, target)
         if not reason:
@@ -121,7 +124,10 @@ class AuthenticatingAccess(Access):
         raise unauthorized("this request needs a token", b"Bearer")
 
     def admits(self, exchange: Exchange, action: str, target: str) -> bool:
-        return exchange.principal is None or not self._authorizer.admit(exchange.principal, action, target)
+        who = exchange.principal
+        if who is None or (action, target) in self._open_to_all:
+            return True
+        return not self._authorizer.admit(who, action, target)
 
     async def _check_revocation(self, exchange: Exchange) -> None:
         if await self._runtime.ports.store.get(exchange.credential) is None:

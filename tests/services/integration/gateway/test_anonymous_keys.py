@@ -19,6 +19,7 @@ pytestmark = pytest.mark.ci
 
 app = App("shop")
 calls: list[str] = []
+TOKEN = "t" * 16
 KEY = {"idempotency-key": "7"}
 
 
@@ -58,7 +59,11 @@ async def serving(*, api_keys: bool = True) -> AsyncIterator[tuple[Node, httpx.A
     calls.clear()
     settings = ServiceSettings(workflows={"ship": ()})
     config = NodeConfig(
-        engine="memory:", http="127.0.0.1:0", gateway={"api_keys": api_keys}, extensions=(settings,)
+        engine="memory:",
+        http="127.0.0.1:0",
+        http_token="" if api_keys else TOKEN,
+        gateway={"api_keys": api_keys},
+        extensions=(settings,),
     )
     node = Node(app, config)
     await asyncio.create_task(node.start())
@@ -94,9 +99,8 @@ async def test_other_methods_and_workflows_accept_the_key_of_an_anonymous_caller
 @pytest.mark.parametrize("api_keys", [True, False])
 async def test_a_known_or_trusted_caller_may_send_a_key(api_keys: bool) -> None:
     async with serving(api_keys=api_keys) as (node, web):
-        if api_keys:
-            token = await ApiKeys(node.runtime).create(Principal("app", "web"), 3600)
-            web.headers["authorization"] = f"Bearer {token}"
+        token = await ApiKeys(node.runtime).create(Principal("app", "web"), 3600) if api_keys else TOKEN
+        web.headers["authorization"] = f"Bearer {token}"
         for _ in range(2):
             assert (await web.post("/Catalogue/page", json={}, headers=KEY)).json() == 1
 

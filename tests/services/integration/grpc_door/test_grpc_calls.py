@@ -16,7 +16,7 @@ from grpc_site import BEARER, TOKEN, Client, refusal, serving
 
 from coterie import App, receive, remaining_s
 from coterie._core.node import Node, NodeConfig
-from coterie.access import ANYONE, allow, restrict
+from coterie.access import ANYONE, restrict
 from coterie.errors import InvalidConfiguration, Outcome, Unavailable
 from coterie.services import ServiceSettings, idempotent, service
 
@@ -54,7 +54,7 @@ class OutOfStock(Exception):
     left: int
 
 
-@service(app)
+@service(app, allow=ANYONE)
 class Shop:
     @idempotent
     async def pay(self, cents: int, note: str = "") -> int:
@@ -71,7 +71,6 @@ class Shop:
             "lost": Unavailable("no answer", outcome=Outcome.UNKNOWN),
         }[how]
 
-    @allow(ANYONE)
     async def left(self) -> float | None:
         return remaining_s()
 
