@@ -41,6 +41,7 @@ from .extensions import check_distinct, gateways_for, settings_for
 from .memory.network import MemoryNetwork
 from .open_runs import describe_open_runs, skip_backoffs
 
+_EDGE_TOKEN = "the-edges-of-a-test-cluster"  # noqa: S105
 _POLL_S = 0.005
 _GRACE_S = 30.0
 
@@ -343,7 +344,9 @@ class Cluster:
             data = self._resources.enter_context(TemporaryDirectory(prefix="coterie-"))
         http = "127.0.0.1:0" if self._edge_maps else "off"
         extensions = settings_for(self.app, edge_maps=self._edge_maps)
-        config = NodeConfig(name=name, zone=zone, queues=queues, data=data, http=http)
+        # Without a token, the app's rules would treat its edges as anonymous.
+        token = _EDGE_TOKEN if self._edge_maps and self.app.authorizer.is_restrictive else ""
+        config = NodeConfig(name=name, zone=zone, queues=queues, data=data, http=http, http_token=token)
         return await self._start(replace(config, processes=self._processes, extensions=extensions))
 
     async def restart(self, node: Node) -> Node:
@@ -365,7 +368,7 @@ class Cluster:
             )
         urls = ",".join(node.http_address.replace("http", "ws", 1) for node in self.nodes)
         data = self._resources.enter_context(TemporaryDirectory(prefix="coterie-"))
-        extensions = settings_for(self.app, edge=urls, sync=sync)
+        extensions = settings_for(self.app, edge=urls, edge_token=self.nodes[0].config.http_token, sync=sync)
         return await self._start_edge(
             NodeConfig(name=name, data=data, http="off", lease_s=self._lease_s, extensions=extensions)
         )

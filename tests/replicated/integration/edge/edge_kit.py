@@ -101,7 +101,14 @@ class Halls(Cluster):
     async def _start(self, config: NodeConfig) -> Node:
         limits = {name: value for name, value in self._gateway.items() if name.startswith("max_edge")}
         gateway = {name: value for name, value in self._gateway.items() if name not in limits}
-        return await super()._start(changed(config, gateway=gateway, gossip_s=0.05, **limits))
+        token = "" if gateway.get("api_keys") else config.http_token
+        return await super()._start(
+            changed(config, gateway=gateway, http_token=token, gossip_s=0.05, **limits)
+        )
+
+    @property
+    def token(self) -> str:
+        return self.nodes[0].config.http_token
 
     def url(self, index: int = 0) -> str:
         return self.nodes[index].http_address.replace("http", "ws")

@@ -61,6 +61,10 @@ def raw(c: Halls, token: str, index: int = 0) -> AbstractAsyncContextManager[Cen
     return connect_as_edge(links, config, c.url(index), Traffic(), asyncio.Event())
 
 
+def bearer(c: Halls) -> dict[str, str]:
+    return {"authorization": f"Bearer {c.token}"}
+
+
 class Invoke(NamedTuple):
     target: str
     body: bytes
@@ -153,17 +157,18 @@ async def test_every_attack_is_refused_and_changes_nothing() -> None:
 
 async def test_messages_and_decompression_are_bounded() -> None:
     async with Halls() as c:
-        async with connect(f"{c.url()}/edge") as socket:
+        async with connect(f"{c.url()}/edge", additional_headers=bearer(c)) as socket:
             await socket.send(b"\1" + zlib.compress(bytes(8 << 20), wbits=-15))
             with pytest.raises(ConnectionClosed):
                 await socket.recv()
-        async with connect(f"{c.url()}/edge") as socket:
+        async with connect(f"{c.url()}/edge", additional_headers=bearer(c)) as socket:
             await socket.send(b"\0junk")
             assert b"malformed" in await socket.recv(decode=False)
-        async with connect(f"{c.url()}/edge") as socket:
+        async with connect(f"{c.url()}/edge", additional_headers=bearer(c)) as socket:
             with pytest.raises(ConnectionClosed):  # noqa: PT012
                 await socket.send(bytes(5 << 20))
                 await socket.recv()
+    async with Halls(api_keys=True) as c:
         for origin in ("https://evil.example", c.nodes[0].http_address):
             with pytest.raises(InvalidStatus, match="403"):
                 await connect(f"{c.url()}/edge", origin=origin)
@@ -171,23 +176,23 @@ async def test_messages_and_decompression_are_bounded() -> None:
 
 async def test_the_websocket_answers_pings_and_refuses_garbage(caplog: pytest.LogCaptureFixture) -> None:
     async with Halls() as c:
-        headers = {"Sec-WebSocket-Protocol": "chosen-by-a-stranger"}
+        headers = {"Sec-WebSocket-Protocol": "chosen-by-a-stranger"} | bearer(c)
         async with connect(f"{c.url()}/edge", additional_headers=headers) as socket:
             await (await socket.ping())
         assert socket.close_code == 1000
-        async with connect(f"{c.url()}/edge") as socket:
+        async with connect(f"{c.url()}/edge", additional_headers=bearer(c)) as socket:
             socket.transport.write(b"GET /healthz HTTP/1.1\r\n\r\n")
             await socket.wait_closed()
         assert socket.close_code == 1002
         async with httpx.AsyncClient(trust_env=False) as web:
-            keyless = {"Upgrade": "websocket", "Connection": "upgrade"}
+            keyless = {"Upgrade": "websocket", "Connection": "upgrade"} | bearer(c)
             assert (await web.get(f"{c.nodes[0].http_address}/edge", headers=keyless)).status_code == 400
     assert not [each for each in caplog.records if each.name.startswith("aiohttp")]
 
 
 @pytest.mark.parametrize(("body", "metadata"), [(b"x", None), (b"", Metadata(callers=("ab",)))])
 async def test_a_stream_holds_nothing_that_an_edge_sends(body: bytes, metadata: Metadata | None) -> None:
-    async with Halls() as c, raw(c, "") as eve:
+    async with Halls() as c, raw(c, c.token) as eve:
         with pytest.raises(Failure, match="only maps"):
             await anext(eve._channel.stream(SYNC, body, timeout_s=10, metadata=metadata))
 
@@ -335,7 +340,7 @@ async def test_a_frame_costs_a_principal_more_if_it_holds_more(frame: list[Any])
 
 
 async def test_an_edge_that_reads_nothing_holds_little_memory() -> None:
-    async with Halls() as c, raw(c, "") as eve:
+    async with Halls() as c, raw(c, c.token) as eve:
         await eve.ask(hello(), object)
         await stock.put_many({"a": 1, "b": 2})
         with patch.object(relay, "BATCH_BYTES", 1):
