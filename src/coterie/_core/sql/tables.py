@@ -205,7 +205,8 @@ class BaseTables:
         if self._app.state(Destinations).get(serialized.destination.address) is not serialized.destination:
             raise InvalidArgument(f"{serialized.destination!r} is not declared by the app {self._app.name!r}")
         resends = Resends()
-        id_ = resends.id_of(f"send to {serialized.destination.address}", serialized.payload)
+        name = f"send to {serialized.destination.address}"
+        id_ = "" if serialized.has_id else resends.id_of(name, serialized.payload)
         self._insert(session, [of_message(self._app._payload_hook, serialized, id_)], resends)
 
     def _insert(self, session: object, rows: Sequence[OutboxRow], resends: Resends) -> None:

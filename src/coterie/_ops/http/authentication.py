@@ -21,12 +21,16 @@ from .request import cookie
 lazy from .oidc import Issuer
 
 ANONYMOUS = Principal("anonymous", "")
+_VIEWS = (("view", "pages"), ("view", "metrics"))
+"""What a node without authentication shows to its own machine, whether or not the app has rules."""
 
 
 class AuthenticatingAccess(Access):
     """Access control through the app's `Authorizer`. Only the node's own token acts as the app itself."""
 
-    def __init__(self, config: GatewayConfig, runtime: Runtime, *, mounted: bool = False) -> None:
+    def __init__(
+        self, config: GatewayConfig, runtime: Runtime, *, mounted: bool = False, for_console: bool = False
+    ) -> None:
         super().__init__(config, runtime, mounted=mounted)
         self._runtime = runtime
         self._authorizer = runtime.app.authorizer
@@ -40,8 +44,9 @@ class AuthenticatingAccess(Access):
                 raise InvalidConfiguration(
                     f"[gateway.oidc] requires the package {error.name}", hint=hint
                 ) from None
-        self._login = Login(runtime, config, self.audit) if config.login else None
+        self._login = Login(runtime, config, self.audit) if config.login or for_console else None
         self._recheck_s = config.heartbeat_s
+        self._open_to_all = () if config.secured or mounted else _VIEWS
 
     async def check(self, exchange: Exchange) -> bool:
         if self._answers_preflight(exchange):
@@ -105,7 +110,7 @@ class AuthenticatingAccess(Access):
 
     def authorize(self, exchange: Exchange, action: str, target: str) -> None:
         who = exchange.principal
-        if who is None:
+        if who is None or (action, target) in self._open_to_all:
             return
         reason = self._authorizer.admit(who, action, target)
         if not reason:
@@ -119,7 +124,10 @@ class AuthenticatingAccess(Access):
         raise unauthorized("this request needs a token", b"Bearer")
 
     def admits(self, exchange: Exchange, action: str, target: str) -> bool:
-        return exchange.principal is None or not self._authorizer.admit(exchange.principal, action, target)
+        who = exchange.principal
+        if who is None or (action, target) in self._open_to_all:
+            return True
+        return not self._authorizer.admit(who, action, target)
 
     async def _check_revocation(self, exchange: Exchange) -> None:
         if await self._runtime.ports.store.get(exchange.credential) is None:
