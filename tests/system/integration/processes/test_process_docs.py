@@ -21,6 +21,7 @@ ENGINES = (ROOT / "docs/how-to/deployment/change-engine.md").read_text()
 VARYING = (
     (r"127\.0\.0\.1:\d+", "127.0.0.1:PORT"),
     (r"pid \d+", "pid N"),
+    (r"#cl_\S+", "#LINK"),
     (r"sqlite:///\S*/\.coterie/", "sqlite:///FOLDER/"),
     (r" \d+ s \d+ 0 none http", " N s N 0 none http"),  # How long a node is up, and how many calls it had.
     (r"(127\.0\.0\.1:PORT) \d+$", r"\1 PID"),
