@@ -261,7 +261,7 @@ class RateLimit(SharedRate):
         rate: The units that are allowed in each period.
         per: The period in seconds.
         burst: The most units that may be taken at once.
-        when_unsure: While the engine is unreachable, `open` allows every request, and `closed` rejects it.
+        when_unsure: While the engine is unreachable, `closed` rejects every request, and `open` allows it.
     """
 
     def __init__(
@@ -272,7 +272,7 @@ class RateLimit(SharedRate):
         rate: float,
         per: float | timedelta = 1.0,
         burst: int | None = None,
-        when_unsure: WhenUnsure = "open",
+        when_unsure: WhenUnsure = "closed",
     ) -> None:
         if burst is None:
             burst = max(1, round(rate))

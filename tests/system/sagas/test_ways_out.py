@@ -197,10 +197,15 @@ async def release(what: str) -> None:
     await asyncio.sleep(5)
 
 
+async def book_in_time() -> str:
+    async with asyncio.timeout(3):
+        return await step(book, "hotel", undo=release)
+
+
 @shop.workflow
 async def released_trip() -> str:
     async with asyncio.TaskGroup() as group:
-        hotel = group.create_task(step(book, "hotel", undo=release))
+        hotel = group.create_task(book_in_time())
         group.create_task(buggy())
     return hotel.result()
 
@@ -213,6 +218,7 @@ async def test_an_undo_that_a_bug_has_begun_is_finished_and_its_step_runs_again(
         run = await released_trip.start()
         await until(lambda: "release hotel" in done)
         if fault == "crash":
+            await asyncio.sleep(2)  # The timeout fires during the undo.
             await cluster.kill(0)
             bugs.clear()
             await cluster.add()

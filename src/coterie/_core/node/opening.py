@@ -19,6 +19,7 @@ from ..ports import Clock, Entropy
 from ..ports.context import refuse_lost_context
 from ..ports.engine import HasSequences
 from ..ports.wire import NoWire
+from ..storage.versions import require_codec
 from ..system import SystemClock, SystemEntropy
 from .blocks import blocks_of_process
 from .default_engine import require_engine
@@ -102,7 +103,9 @@ async def _open_ports(
     async def connect(stack: AsyncExitStack) -> OpenedEngines:
         if given is not None:
             return OpenedEngines(given.store, given.log, given.engines)
-        return await open_checked_engines(app.name, config, stack, clock=clock, entropy=entropy)
+        opened = await open_checked_engines(app.name, config, stack, clock=clock, entropy=entropy)
+        await require_codec(opened.store, app.name, has_codec=app._payload_hook.is_active)
+        return opened
 
     opening: OpenEngines = connect
     for extension in app._extensions if node else ():

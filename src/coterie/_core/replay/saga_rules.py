@@ -266,7 +266,7 @@ def has_reacted_to_a_bug(run: RunRecord, records: Records, replayer: Replayer) -
     if run.outcome.error.startswith(BODY_RAISED):
         return True
     for position, record in ordered_records(records).items():
-        if position in stray:
+        if position in stray and not position.startswith(TIMER):  # A timeout may have fired meanwhile.
             detail = read_detail(record.detail)
             return position.endswith(UNDO) or detail.interrupted or detail.is_cleanup
     return False

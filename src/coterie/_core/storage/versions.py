@@ -5,8 +5,9 @@ A release leaves a marker, whose value is the oldest release that may run beside
 
 import re
 from collections.abc import Sequence
+from contextlib import suppress
 
-from ..errors import CorruptData
+from ..errors import CorruptData, InvalidConfiguration, PermissionDenied
 from ..ports.engine import format_hint
 from ..ports.store import Commit, Entry, Put, Store
 from ..version import PREVIOUS_RELEASE, __version__
@@ -95,3 +96,18 @@ def move_key(app: str) -> str:
     The versions of entries that were copied by a move do not reflect their age.
     """
     return f"{app}/moved"
+
+
+async def require_codec(store: Store, app: str, *, has_codec: bool) -> None:
+    """Record that an app encodes its payloads. Refuse a process that would then write them in plain text."""
+    key = f"{markers_prefix(app)}payload-codec"
+    is_recorded = await store.get(key) is not None
+    if is_recorded and not has_codec:
+        raise InvalidConfiguration(
+            f"the data of the app {app!r} is encoded by a payload codec, but this program has none, and "
+            "would write plain text. Nothing was changed",
+            hint="pass App(..., payload_codec=...). To stop encrypting, keep a codec that still decodes",
+        )
+    if has_codec and not is_recorded:
+        with suppress(PermissionDenied):  # A role that only reads leaves the record to the nodes.
+            await store.commit(Commit((Put(key, b""),)))

@@ -78,7 +78,7 @@ class SharedRate(Synchronous):
     `open` lets everything through, `closed` nothing.
     """
 
-    def __init__(self, name: str, rate: Rate, *, when_unsure: WhenUnsure = "open") -> None:
+    def __init__(self, name: str, rate: Rate, *, when_unsure: WhenUnsure = "closed") -> None:
         check_choice("when_unsure", when_unsure, ("open", "closed"))
         self.name = name
         """The name under which it is declared."""

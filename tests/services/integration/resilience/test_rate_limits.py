@@ -134,7 +134,7 @@ async def test_a_record_from_the_far_future_is_not_believed() -> None:
 
 async def test_a_rate_limit_fails_open_or_closed_without_the_store() -> None:
     away: Any = Away(await a_store())
-    opened, closed = a_node(away, Clock()), a_node(away, Clock(), when_unsure="closed")
+    opened, closed = a_node(away, Clock(), when_unsure="open"), a_node(away, Clock())
     assert await admitted(opened, "ada", 100) == 100
     with pytest.raises(Unavailable, match="cannot check") as caught:
         await closed.acquire("ada", 1)

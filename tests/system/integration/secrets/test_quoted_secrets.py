@@ -14,6 +14,7 @@ from virtual import FaultyCluster, entries, virtual
 from coterie import App, CoterieError, Retry, step
 from coterie._core.telemetry.log_output import LogFormatter
 from coterie._ops.admin.run_details import show_run
+from coterie.errors import InvalidConfiguration
 from coterie.events import Topic
 from coterie.services import client, service
 
@@ -197,3 +198,13 @@ async def test_a_payload_codec_encodes_the_errors_in_dead_letters_and_stored_sch
         stored = await cluster.nodes[0].runtime.ports.log.read(cases.dead_letters._binding().name, 0, 0)
         assert "measles" not in repr(stored)
         assert [each.key for each in await entries(cluster.store, app) if b"measles" in each.value] == []
+
+
+async def test_a_process_without_the_codec_of_its_app_is_refused(tmp_path) -> None:
+    engine = f"sqlite:///{tmp_path}/clinic.db"
+    for options in ({}, {"payload_codec": Encrypting()}):
+        async with App("clinic", **options).connect(engine=engine):
+            pass
+    with pytest.raises(InvalidConfiguration, match="would write plain text"):
+        async with App("clinic").connect(engine=engine):
+            pass
