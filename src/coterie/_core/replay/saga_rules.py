@@ -296,7 +296,9 @@ def with_reactions_taken_back(
     latest = ordered_records(records)
     for position, record in latest.items():
         detail = read_detail(record.detail)
-        if position not in reactions or not (detail.arguments or record.result):  # Timeouts begin again.
+        if position.startswith(TIMER) and detail.until:  # Timers that were still running begin again.
+            journal.pop(position + START_SUFFIX, None)
+        if position not in reactions or not (detail.arguments or record.result):
             continue
         if not detail.arguments:  # A signal cannot be received again.
             journal[position + START_SUFFIX] = _open_again(record, OnRetry.REUSE)
