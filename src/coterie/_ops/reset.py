@@ -74,7 +74,7 @@ async def _plan_places(app: Extensible, opened: OpenedEngines, reset: Reset) -> 
     if isinstance(engine, HasPlace) and (recorded := await record.read()):
         found = await engine.place()
         if not found.continues(recorded):
-            reset.confirmed.append(f"this engine replaces the original ({recorded})")
+            reset.confirmed.append(f"this engine replaces the original, which was {recorded}")
             reset.writes.append(partial(record.write, found))
     # A restored engine lists the nodes that were running during the backup.
     is_in_use = not reset.confirmed and bool((await store.scan(f"{app.name}/member/", limit=1)).entries)
@@ -102,7 +102,7 @@ async def _plan_database(
         claim = partial(database.claim_place, entropy=SystemEntropy())
         await record.write(await run_once(tables._connector, claim))
 
-    reset.confirmed.append(f"the database {tables.name!r} replaces the original ({recorded})")
+    reset.confirmed.append(f"the database {tables.name!r} replaces the original, which was {recorded}")
     reset.writes.append(write)
 
 

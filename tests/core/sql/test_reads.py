@@ -68,12 +68,23 @@ def add_in_a_query(session: Session, what: str) -> str:
     return what
 
 
+def count_with_a_lock_in_a_query(session: Session, what: str) -> str:
+    found = sa.select(Sale.what).filter_by(what=what).with_for_update().cte()
+    return str(len(session.scalars(sa.select(found).suffix_with("/* by the ORM */")).all()))
+
+
+def add_after_statements_that_only_look_like_commands(session: Session, what: str) -> str:
+    session.execute(sa.text("SELECT 1 -- not for update"))
+    session.connection().connection.cursor().execute(f"INSERT INTO sales VALUES ('{what}')")
+    return what
+
+
 BLOCKING = (
     "sqlite+pysqlite",
     pytest.param("postgresql+psycopg", marks=pytest.mark.servers("postgres")),
     pytest.param("mysql+pymysql", marks=pytest.mark.nightly),
 )
-READS = (count, count_with_a_lock, count_in_a_savepoint, count_by_updating)
+READS = (count, count_with_a_lock, count_with_a_lock_in_a_query, count_in_a_savepoint, count_by_updating)
 WRITES = (
     sell,
     add_later,
@@ -81,6 +92,7 @@ WRITES = (
     add_with_a_raw_cursor,
     add_with_a_raw_cursor_in_a_listener,
     add_in_a_query,
+    add_after_statements_that_only_look_like_commands,
 )
 
 
@@ -103,6 +115,23 @@ async def test_a_retry_sees_a_changed_row_and_repeats_no_write(urls) -> None:
             await call_twice(name)
     assert [seen[each.__name__] for each in READS] == [["0", "1"]] * len(READS)
     assert [shop.sales.count(each.__name__) for each in WRITES] == [1] * len(WRITES)
+
+
+@pytest.mark.parametrize("urls", BLOCKING[1:2], indirect=True)
+def test_a_write_by_a_rule_is_not_repeated(urls) -> None:
+    shop = Shop(urls)
+    shop.sql("CREATE TABLE stock (removals int); INSERT INTO stock VALUES (0)")
+    shop.sql("CREATE RULE soft AS ON DELETE TO stock DO INSTEAD UPDATE stock SET removals = removals + 1")
+
+    @shop.transaction
+    def remove(session: Session) -> None:
+        session.execute(sa.text("DELETE FROM stock"))
+
+    for _ in range(2):
+        with committing_once("key", "task/1"):
+            remove()
+    assert shop.sql("SELECT removals FROM stock") == [1]
+    shop.engine.dispose()
 
 
 async def test_a_read_before_a_write_is_replayed(urls) -> None:

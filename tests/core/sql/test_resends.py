@@ -55,6 +55,31 @@ async def test_the_messages_of_a_transaction_outside_a_step_are_sent_once(urls) 
 
 
 @SQLITE
+async def test_a_unique_start_is_not_repeated_once_its_id_is_free_again(urls) -> None:
+    shop, attempts, mails = Shop(urls), [], []
+
+    @shop.app.task
+    async def mail() -> None:
+        mails.append(1)
+
+    @shop.app.task(retry=QUICK)
+    async def announce() -> None:
+        async with shop.session() as call:
+            await call("start", mail.options(id="news", unique=True))
+            await call("commit")
+        while not mails or shop.sql("SELECT token FROM coterie_outbox"):
+            await asyncio.sleep(0.01)
+        await mail.handle("news").result()
+        attempts.append(1)
+        if len(attempts) == 1:
+            raise OSError("after the commit")
+
+    async with shop.running():
+        await announce()
+    assert (len(attempts), len(mails)) == (2, 1)
+
+
+@SQLITE
 async def test_an_equal_start_in_a_second_transaction_is_refused(urls) -> None:
     shop = Shop(urls)
 

@@ -2,6 +2,7 @@
 
 from collections import Counter
 from collections.abc import Iterable
+from contextvars import ContextVar
 
 from ..errors import InvalidArgument
 from .records import OperationId
@@ -20,7 +21,7 @@ class SentMessages:
             raise InvalidArgument(
                 f"{message.name!r} repeats an equal message of this attempt. A retry that finds fewer items "
                 "would take one for the other, and lose it",
-                hint="name the item in the message, or give each message its own id=",
+                hint="name the item in the message, or give each message its own id= if it takes one",
             )
 
     def add(self, messages: Iterable[OperationId]) -> None:
@@ -31,3 +32,7 @@ class SentMessages:
         """Count a message whose commit is yet to come, and return how many equal ones there have been."""
         self._numbers[message.name, message.digest] += 1
         return self._numbers[message.name, message.digest]
+
+
+SENT_BY_WORKER: ContextVar[tuple[str, SentMessages] | None] = ContextVar("coterie.sent", default=None)
+"""In a worker process, which has no journal, the key of the step and what its attempt has sent."""

@@ -25,6 +25,7 @@ import msgspec
 from ..concurrency.patches import run_in_forked_children
 from ..concurrency.synchronous import Presence
 from ..effects.error_registry import cut_traceback
+from ..effects.messages import SENT_BY_WORKER, SentMessages
 from ..effects.raised import preserve_error
 from ..effects.selection import classes_of
 from ..errors import InvalidArgument, NotRunning, TimedOut, TooLarge
@@ -45,6 +46,7 @@ from .jobs import (
     JobRequest,
     SliceReply,
     WorkerProgram,
+    WorkerStep,
     framed,
 )
 
@@ -190,6 +192,9 @@ def _managed(job: Job) -> Callable[..., object]:
 
     def call(*args: object, **kwargs: object) -> object:
         RUNNING_JOB.set(job)
+        step = CURRENT.get().work
+        if isinstance(step, WorkerStep) and not job.declared.repeatable:
+            SENT_BY_WORKER.set((step.step_key, SentMessages()))
         with job.declared.presence.hooks.enter():
             return job.function(*args, **kwargs)
 

@@ -12,6 +12,7 @@ from ..errors import InvalidArgument
 from ..runs.exceptions import MustPark
 from ..runs.journal import TASK_STEP, UNDO, OnRetry, read_detail, step_numbers
 from ..runs.state import RunRecord, Status
+from ..telemetry.secrets import conceal_inputs, without_inputs
 from .body import Continue
 from .commands import Recorded
 from .definition import WorkflowDefinition
@@ -74,12 +75,20 @@ def replay(
     for call in replayer.begun():
         replayer.mark_undoable(call)
     replayed = Replayed(
-        _problem(workflow, run, replayer) or _missing_undo(replayer, records),
+        _masked(_problem(workflow, run, replayer), workflow, run) or _missing_undo(replayer, records),
         [(call.position, call.name) for call in body.open.values()],
         [call.name for call in body.to_undo() if f"{call.position}{UNDO}" not in records],
     )
     body.close()
     return replayed
+
+
+def _masked(problem: str, workflow: WorkflowDefinition[..., Any], run: RunRecord) -> str:
+    if not problem:
+        return ""
+    error = MustPark(problem)
+    conceal_inputs(error, lambda: workflow.arguments.decode(run.request.arguments))
+    return without_inputs(problem)
 
 
 def _problem(workflow: WorkflowDefinition[..., Any], run: RunRecord, replayer: Replayer) -> str:

@@ -69,6 +69,8 @@ class Start(msgspec.Struct, frozen=True):
     """`options` before hooks added attributes, which may differ between attempts."""
     has_generated_id: bool = False
     """Whether nobody will send the id again, although the same outbox row may be applied twice."""
+    receipt: str = ""
+    """Identifies a start in an outbox that its sender may send again. See `sql/resends.py`."""
 
     @property
     def identity(self) -> tuple[object, ...]:

@@ -58,6 +58,7 @@ class _Start(msgspec.Struct, frozen=True, tag="start"):
     longest_s: float = math.inf
     is_generated: bool = False
     """Whether nobody will send the id again."""
+    receipt: str = ""
 
 
 class _Signal(msgspec.Struct, frozen=True, tag="signal"):
@@ -125,7 +126,7 @@ def of_start(hook: PayloadHook, start: Start) -> OutboxRow:
     content = _Start(
         start.arguments, start.message, start.id, at, "" if options.queue is None else options.queue.name,
         options.key, options.priority, options.attributes, options.timeout_s, expires, options.unique,
-        options.debounce_s, options.longest_s, start.is_unique,
+        options.debounce_s, options.longest_s, start.is_unique, start.receipt,
     )  # fmt: skip
     return _row(hook, start.workflow.name, content, start.path, f"start {start.path}")
 
@@ -221,13 +222,23 @@ def _stage_message(runtime: Runtime, draft: Draft, message: Staged, id_: str) ->
         return
 
     async def stage_once(draft: Draft) -> None:
-        runs = runtime.bindings[Runs]
-        receipt = runs.keys.sent + id_
-        if await draft.read(receipt) is None:
-            await draft.retain(receipt, b"", runs.retention)
+        if await _is_first_copy(runtime.bindings[Runs], draft, id_):
             message.stage(draft)
 
     defer_as_caller(draft, stage_once)
+
+
+async def _is_first_copy(runs: Runs, draft: Draft, id_: str) -> bool:
+    receipt = runs.keys.sent + id_
+    if await draft.read(receipt) is not None:
+        return False
+    await draft.retain(receipt, b"", runs.retention)
+    return True
+
+
+async def _draft_start_once(runs: Runs, draft: Draft, start: Start) -> None:
+    if not start.receipt or await _is_first_copy(runs, draft, start.receipt):
+        await draft_start(runs, draft, start)
 
 
 def _stage_start(draft: Draft, workflow: DeclaredWorkflow[..., Any], start: _Start) -> Handle[Any]:
@@ -239,9 +250,10 @@ def _stage_start(draft: Draft, workflow: DeclaredWorkflow[..., Any], start: _Sta
     workflow.check(arguments)
     message = chosen.pop("message")
     is_generated = chosen.pop("is_generated")
+    receipt = chosen.pop("receipt")
     given = asdict(workflow.arguments.decode(arguments))
     run = workflow.to_start((), given, RunOptions(**chosen), message, start.id)
     # Decoding drops the searchable arguments of a Celery task.
-    run = replace(run, arguments=arguments, has_generated_id=is_generated)
-    defer_as_caller(draft, partial(draft_start, workflow.runs(), start=run))
+    run = replace(run, arguments=arguments, has_generated_id=is_generated, receipt=receipt)
+    defer_as_caller(draft, partial(_draft_start_once, workflow.runs(), start=run))
     return Handle(workflow, start.id)

@@ -252,8 +252,9 @@ class _OwnConnection(_Connection):
         self._connection.invalidate()
 
 
-def _show_statement(probe: Probe, _connection: object, cursor: Any, statement: str, *_: object) -> None:
-    probe.add(statement, cursor.rowcount)
+def _show_statement(probe: Probe, _connection: object, cursor: Any, statement: str, *rest: object) -> None:
+    _values, _context, is_many = rest
+    probe.add(statement, -1 if is_many else cursor.rowcount)
 
 
 @contextmanager

@@ -13,15 +13,14 @@ from typing import NamedTuple
 
 from ..errors import Outcome, Unavailable
 from .connector import Connector, Dialect, Sql
-from .write_probe import WriteProbe
+from .write_probe import COMMAND, WriteProbe
 
 _ROW = (
     "coterie_step (step_key, source, owner, failure, check_at) VALUES (:key, :source, :owner, :failure, :at)"
 )
 LIMIT_IDLING = "set_config('idle_in_transaction_session_timeout', :idle_ms, true)"
-_COMMAND = "CAST(cmin AS text)"
 _INSERT = {
-    Dialect.POSTGRESQL: f"INSERT INTO {_ROW} ON CONFLICT DO NOTHING RETURNING {_COMMAND}, {LIMIT_IDLING}",
+    Dialect.POSTGRESQL: f"INSERT INTO {_ROW} ON CONFLICT DO NOTHING RETURNING {COMMAND}, {LIMIT_IDLING}",
     Dialect.MYSQL: f"INSERT IGNORE INTO {_ROW}",
     Dialect.SQLITE: f"INSERT OR IGNORE INTO {_ROW}",
 }
@@ -81,8 +80,8 @@ class StepRow:
         self._result = result
         self.has_only_read = probe is not None and probe.seems_to_be_a_read(sql)
         statement = _STORE
-        if self.has_only_read and self.connector.dialect is Dialect.POSTGRESQL:
-            statement += f" RETURNING {_COMMAND}"
+        if probe is not None and self.has_only_read and self.connector.dialect is Dialect.POSTGRESQL:
+            statement += f" RETURNING {probe.evidence}"
         mark = _ONLY_READ if self.has_only_read else None
         stored = sql.execute(statement, key=self.key, result=result, mark=mark)
         if probe is not None and stored.rows and probe.has_hidden_writes(stored):

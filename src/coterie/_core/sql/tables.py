@@ -252,9 +252,11 @@ class BaseTables:
 
 def _identified(start: Start, resends: Resends) -> Start:
     """Give a start, and the signal that it sends, the ids that they would have in any other attempt."""
-    if not resends.are_possible or start.options.debounce_s:
+    if not resends.are_possible:
         return start
     name = f"start {start.workflow.name}"
+    if start.options.unique or start.options.debounce_s:  # Its own id may be free again.
+        return replace(start, receipt=resends.id_of(name, start.identity, may_repeat=True))
     if start.is_unique:
         id_ = resends.id_of(name, start.identity)
         return replace(start, id=id_, is_unique=False)

@@ -8,11 +8,17 @@ import re
 
 from .connector import Dialect, Sql, SqlResult
 
-_VERB = re.compile(r"(?:\s|\(|--[^\n]*+|/\*.*?\*/)*+(\w*)", re.DOTALL)
+_NO_CODE = re.compile(r"""--[^\n]*|/\*.*?\*/|'[^']*'|"[^"]*"|\$(\w*)\$.*?\$\1\$""", re.DOTALL)
+_VERB = re.compile(r"[\s(]*(\w*)")
+_CHANGE_IN_WITH = re.compile(r"\(\s*(?:INSERT|UPDATE|DELETE|MERGE|WITH)\b")
+_CHANGE_AFTER_WITH = re.compile(r"\)\s*(INSERT|UPDATE|DELETE|MERGE)\b")
 _READING = {"SELECT", "WITH", "SHOW", "SET", "BEGIN", "SAVEPOINT", "RELEASE", "ROLLBACK"}
 _CHANGING = {"INSERT", "UPDATE", "DELETE"}
 _UNCOUNTED = re.compile(r"\b(?:nextval|setval|pg_notify|dblink\w*)\s*\(|\bNEXT VALUE FOR\b", re.IGNORECASE)
-_LOCKING = re.compile(r"\bFOR\s+(?:NO KEY UPDATE|UPDATE|KEY SHARE|SHARE)\b[\w\s\",.]*\Z", re.IGNORECASE)
+_LOCKING = re.compile(r"\bFOR\s+(?:NO KEY UPDATE|UPDATE|KEY SHARE|SHARE)\b")
+COMMAND = "CAST(cmin AS text)"
+_HAS_RULES = "EXISTS (SELECT FROM pg_rewrite WHERE ev_type <> '1' AND ev_class <> 'pg_settings'::regclass)"
+"""A rule can turn a statement into another one, whose rows are not reported."""
 _CHANGES = {
     Dialect.SQLITE: "SELECT total_changes()",
     Dialect.MYSQL: "SHOW STATUS WHERE Variable_name IN ('Handler_write', 'Handler_update', 'Handler_delete')",
@@ -29,6 +35,8 @@ class WriteProbe:
     def __init__(self, dialect: Dialect, sql: Sql, inserted: SqlResult) -> None:
         self.has_written: bool = False
         """Whether the transaction is known to have had an effect."""
+        self.evidence: str = COMMAND
+        """What the statement that `has_hidden_writes` examines must return."""
         self._is_over = False
         self._count = _CHANGES.get(dialect, "")
         self._changes = [*sql.execute(self._count).rows] if self._count else []
@@ -38,12 +46,14 @@ class WriteProbe:
         """Account for a statement that has run, and has `changed` that many rows."""
         if self.has_written or self._is_over:
             return
-        match = _VERB.match(statement)
-        verb = match[1].upper() if match else ""
+        code = _NO_CODE.sub(" ", statement).upper()
+        verb = _verb_of(code)
         is_harmless = verb in _READING or (verb in _CHANGING and changed == 0)
         self.has_written = not is_harmless or _UNCOUNTED.search(statement) is not None
-        if verb in _CHANGING or (verb == "SELECT" and _LOCKING.search(statement)):
+        if verb in _CHANGING or _LOCKING.search(code):
             self._next_command += 1
+        if verb in _CHANGING:
+            self.evidence = f"{COMMAND}, {_HAS_RULES}"
 
     def seems_to_be_a_read(self, sql: Sql) -> bool:
         """Return whether nothing is known to be written. On PostgreSQL, `has_hidden_writes` must follow."""
@@ -54,4 +64,13 @@ class WriteProbe:
 
     def has_hidden_writes(self, stored: SqlResult) -> bool:
         """Return whether PostgreSQL has numbered more commands than were seen, before `stored`."""
-        return int(stored.rows[0][0]) != self._next_command
+        command, *has_rules = stored.rows[0]
+        return int(command) != self._next_command or any(has_rules)
+
+
+def _verb_of(code: str) -> str:
+    """Return what a statement does. The result is empty if a part of it may change rows unreported."""
+    match = _VERB.match(code)
+    if match is not None and match[1] == "WITH":
+        match = None if _CHANGE_IN_WITH.search(code) else _CHANGE_AFTER_WITH.search(code) or match
+    return "" if match is None else match[1]

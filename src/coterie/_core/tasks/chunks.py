@@ -102,7 +102,7 @@ class Chunks(WorkflowDefinition[..., Outcomes[Any]]):
                 size += len(encoded)
             else:
                 one = partial(self._call, at, raised)
-                given = Arguments((inputs[at],), {})
+                given = Arguments((), {self._parameter: inputs[at]})
                 try:
                     done.results.append(await self._step(f"input {at}", one, given, retry=self._retry))
                     size += len(task.result.encode(done.results[-1]))
@@ -153,10 +153,10 @@ class Chunks(WorkflowDefinition[..., Outcomes[Any]]):
             raised[first + len(results)] = error
         return ENCODER.encode((results, error is None))
 
-    async def _call(self, at: int, raised: _Raised, value: object) -> object:
+    async def _call(self, at: int, raised: _Raised, /, **arguments: object) -> object:
         if at in raised:
             raise raised.pop(at)
-        result = await self._task.call({self._parameter: value}, f"{_key()}-{at}")
+        result = await self._task.call(arguments, f"{_key()}-{at}")
         try:
             encode_result(self._task.result, result)  # Otherwise the step would park the whole chunk.
         except (*UNENCODABLE, InvalidArgument) as error:

@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from typing import Any
-from urllib.parse import quote
+from urllib.parse import quote, unquote
 from weakref import WeakValueDictionary
 
 import msgspec
@@ -29,6 +29,7 @@ _SECRET_NAME = re.compile(
     r"pass(word|wd|phrase)|(secret|token|cookie|authorization|credentials?|(api|access|private|secret).?key)$",
     re.IGNORECASE,
 )
+_URL_PASSWORD = re.compile(r"://[^/:@\s]*+:([^/@\s]++)@")
 
 
 def is_secret_name(name: object) -> bool:
@@ -67,6 +68,10 @@ class Secrets:
                 self.fields.update(each.encode_name for each in fields_of(part) if holds_secret(each.type))
 
     def _plain(self, value: Any) -> object:
+        if type(value) is str and "://" in value:
+            self.values.update(
+                form for each in _URL_PASSWORD.findall(value) for form in (each, unquote(each))
+            )
         if value is None or type(value) in {str, int, float, bool}:
             return value
         if _is_secret(type(value)):
@@ -83,6 +88,8 @@ class Secrets:
 
     def _plain_fields(self, fields: Mapping[Any, object]) -> dict[str, object]:
         plain = {str(self._plain(name)): self._plain(each) for name, each in fields.items()}
+        raw = (each for name, each in fields.items() if isinstance(each, bytes) and is_secret_name(name))
+        self.values.update(form for each in raw for form in (each.decode(errors="replace"), repr(each)[2:-1]))
         for name in filter(is_secret_name, plain):
             self.values.update(each for each in _leaves(plain[name]) if isinstance(each, str))
         return plain

@@ -208,3 +208,28 @@ async def test_a_process_without_the_codec_of_its_app_is_refused(tmp_path) -> No
     with pytest.raises(InvalidConfiguration, match="would write plain text"):
         async with App("clinic").connect(engine=engine):
             pass
+
+
+@virtual
+async def test_inputs_of_maps_bytes_urls_and_replays_do_not_show_secrets(lines: list[str]) -> None:
+    app, starts = shop()
+    by_name, with_a_bug = (
+        next(each for each in starts if name in repr(each)) for name in ("by_name", "a_bug")
+    )
+
+    @app.task(retry=TWICE)
+    async def connect(api_key: bytes, url: str) -> None:
+        raise OSError(api_key, url.partition("@")[0].rpartition(":")[2])
+
+    async with FaultyCluster(app) as cluster:
+        batch = await by_name.map([SECRET])
+        shown = [str(each) async for each in batch.results()]
+        for run in (
+            await connect.start(b"1c77-bytes", "db://ada:1c77-url@host"),
+            await with_a_bug.start(SECRET),
+        ):
+            with pytest.raises(CoterieError) as raised:
+                await run.result()
+            shown += [str(raised.value), str((await show_run(cluster.nodes[0].runtime, run.path)).problem)]
+    assert "(secret)" in shown[0]
+    assert [text for text in shown + lines if "1c77" in text] == []
