@@ -3,7 +3,7 @@
 import socket
 import sqlite3
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import ExitStack, closing
 from pathlib import Path
 
 import pytest
@@ -173,3 +173,38 @@ async def test_the_old_release_shows_and_finishes_work_that_has_a_stored_wait(tm
         assert new.long_waits() == ""
         await until(lambda: "has waited" not in new.coterie("topics"))
     assert keys_of_waits(new.database) == []
+
+
+FAMILY = """
+from coterie import App, receive, step
+from notes import note
+
+app = App("family")
+approved = app.signal("approved", bool)
+
+@app.workflow
+async def child() -> None:
+    await receive(approved)
+
+@app.workflow
+async def parent() -> None:
+    await step(child.options(id="1"))
+    await step(note, "done")
+
+if __name__ == "__main__":
+    parent.options(id="1").sync.start()
+"""
+
+
+async def test_a_parent_that_waits_in_the_engine_continues_after_a_rollback(tmp_path: Path) -> None:
+    old = Program(tmp_path / "family.py", FAMILY, old=True, COTERIE_HTTP="off")
+    new = Program(tmp_path / "family.py", FAMILY, old=False, COTERIE_HTTP="off")
+    with ExitStack() as new_node:
+        new_node.enter_context(new.node())
+        new.start_work()
+        await until(lambda: old.show("parent/1")["status"] == "waiting")
+        with old.node():
+            await until(lambda: new.show("parent/1")["status"] == "running", 15)
+            new_node.close()
+            old.coterie("runs signal", "approved", "true", "child/1")
+            await until(lambda: old.notes() == ["done"])

@@ -9,7 +9,7 @@ from coterie._core.runs.client import Runs
 from coterie._core.runs.delays import end_backoffs
 from coterie._core.runs.filters import Filter
 from coterie._core.runs.search import find_runs
-from coterie._core.runs.state import RunRecord, Status
+from coterie._core.runs.state import Status, StoredRun
 from coterie._ops.admin.run_details import show_run
 
 _MAX_SKIPPED = 1000
@@ -22,17 +22,23 @@ async def skip_backoffs(runtime: Runtime) -> None:
     if runs is None:
         return
 
-    def end_backoff(run: RunRecord) -> RunRecord | None:
-        if run.status is not Status.RETRYING:  # Unlike `retry`, leave a run that has failed meanwhile.
-            return None
-        return transitions.retry(run, now=runs.clock.time())
+    wanted = Filter(statuses=(Status.RETRYING, Status.RUNNING, Status.WAITING))
+    for run in await find_runs(runs, wanted, limit=_MAX_SKIPPED):
+        with suppress(Conflict, NotFound):
+            await _skip_backoffs_of(runs, await runs.find(run.path))
 
-    for run in await find_runs(runs, Filter(statuses=(Status.RETRYING, Status.RUNNING)), limit=_MAX_SKIPPED):
-        if run.status is Status.RUNNING:
-            await end_backoffs(runs, run)
-        else:
-            with suppress(Conflict, NotFound):
-                await runs.update(run.path, end_backoff)
+
+async def _skip_backoffs_of(runs: Runs, stored: StoredRun) -> None:
+    """Unlike `retry`, this leaves a run that has failed meanwhile."""
+    run, now = stored.run, runs.clock.time()
+    if run.status is Status.RETRYING:
+        queued = transitions.retry(run, now=now)
+    elif await end_backoffs(runs, stored) and run.status is Status.WAITING:
+        queued = transitions.wake(run, at=now)
+    else:
+        return
+    await runs.replace(stored, queued)
+    runs.hints.announce(queued)
 
 
 async def describe_open_runs(runtime: Runtime) -> list[str]:

@@ -245,10 +245,10 @@ class _Trial(Cluster):
                         signal._message(signal._request(value) if isinstance(signal, Update) else value),
                     )
                 continue
-            # A run that waits for a child has no timer, but the child may have one.
-            if on_timer:
-                waiting = min(on_timer, key=lambda run: run.wait.wake_at)
-                left_s = waiting.wait.wake_at - self._clock.time()
+            # A run that waits for a child may have no timer, but the child may have one.
+            if on_timer := [run for run in on_timer if run.wait.due_at]:
+                waiting = min(on_timer, key=lambda run: run.wait.due_at)
+                left_s = waiting.wait.due_at - self._clock.time()
                 if left_s <= _FOREVER_S:
                     self._clock.ahead_s += max(0.0, left_s)
                     runs.runtime.block(WorkerBlock).worker.check_timers()

@@ -46,6 +46,7 @@ ARGUMENTS: dict[str, dict[str, object]] = {
     "release": {"owner_died": True, "was_interrupted": True},
     "back_off": {"until": NOW + 1, "next_attempt": 2, "error": "no"},
     "suspend": {"until": NOW + 2, "signals": ("go",)},
+    "extend_wait": {"until": NOW + 3},
     "park": {"error": "stuck"},
     "succeed": {"now": NOW, "result": b"1", "journal": b""},
     "fail": {"now": NOW, "cause": ERROR, "journal": b"", "attempts": 1},

@@ -151,9 +151,8 @@ async def behaves_as_always(shop: Shop, start: str, caplog: pytest.LogCaptureFix
         # A rollback journal may have been deleted by now.
         cat = await asyncio.to_thread(subprocess.run, ["cat", *names], capture_output=True, check=False)
         files = cat.stdout
-        # A chunk keeps the errors of its inputs in its result, which is encrypted.
-        readable = f"/run/{shop.task.name}/".encode() if start == "map" else b"look_up_the_rate"
-        assert (b"first secret" in files, readable in files) == (False, True)
+        assert f"/run/{shop.task.name}/".encode() in files
+        assert (b"first secret" in files, b"look_up_the_rate" in files) == (False, False)
 
 
 @pytest.mark.parametrize("start", STARTS)

@@ -178,14 +178,13 @@ async def test_a_task_repeats_its_effects_only_in_a_restart(restart: bool, times
 
 
 @on_cluster(app)
-async def test_a_task_whose_journal_was_too_large_needs_a_restart(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_task_keeps_its_journal_however_large_that_is(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(writer, "MAX_BYTES", 10_000)
     broken.add("task end")
     run = await failed(await several_effects.start("task"))
-    with pytest.raises(Conflict, match="not kept its whole journal"):
-        await run.retry()
-    await run.retry(restart=True)
+    await run.retry()
     await run.result()
+    assert await counts.get("task count") == 1
 
 
 async def reach(customer: int) -> None:

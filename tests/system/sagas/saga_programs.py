@@ -46,6 +46,8 @@ class Part:
     """How long it takes, or may take."""
     pivot: bool = False
     has_id: bool = False
+    backs_off: bool = False
+    """Whether its backoff is so long that the run leaves its node."""
     parks: bool = False
     """Whether the workflow has `failed="park"`."""
 
@@ -86,7 +88,8 @@ class Dice(Random):
             variant=self.choice(VARIANTS.get(kind, ("",))),
             fault=fault,
             undo_fault=self.undo_fault(undo),
-            ticks=self.choice((0, 0, 1, 3)),
+            ticks=self.choice((0, 0, 0, 0, 1, 1, 3, 3, 9, 12)),  # A parent leaves its node after 8 ticks.
+            backs_off=kind == "function" and self.random() < 0.2,
             has_id=has_id,
         )
 
@@ -175,6 +178,16 @@ def simpler(part: Part) -> Iterator[Part]:
             yield replace(part, parts=(*before, *after))
         for variant in (*inner.parts, *simpler(inner)):
             yield replace(part, parts=(*before, variant, *after))
-    for option in ("undo", "variant", "fault", "undo_fault", "ticks", "pivot", "has_id", "parks"):
+    for option in (
+        "undo",
+        "variant",
+        "fault",
+        "undo_fault",
+        "ticks",
+        "pivot",
+        "has_id",
+        "backs_off",
+        "parks",
+    ):
         if getattr(part, option):
             yield replace(part, **{option: type(getattr(part, option))()})

@@ -17,6 +17,7 @@ old_shop = App("shop")
 """Declares tasks as they are before the fix. The nodes of `shop` execute their runs."""
 PARTNER = grant(bank, Role("partner"), to=["app:shop"])
 TWICE = Retry(attempts=2, base_s=0.01)
+PATIENT = Retry(attempts=2, base_s=50, longest_s=50)
 SIGNALS = shop.signal("left", int), shop.signal("right", int)
 ASK = shop.update("ask", None, answer=dict[str, int])
 THANKS = shop.signal("thanks", None)
@@ -278,4 +279,6 @@ async def execute_step(id_: str, part: Part) -> list[str]:
     if part.has_id and part.undo == "task":
         undo = undo.options(id=f"{id_}-{part.name}")
     retry = TWICE if part.kind in {"function", "transaction"} else None
+    if part.backs_off and orders[id_].tick_s >= PATIENT.base_s / 200:  # Only virtual time has such ticks.
+        retry = PATIENT
     return await step(function, id_, part.name, undo=undo, pivot=part.pivot, retry=retry)

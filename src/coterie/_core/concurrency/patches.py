@@ -14,6 +14,7 @@ from collections.abc import Callable
 from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from contextvars import Context
 from functools import cache, partial, wraps
+from types import MethodType
 from typing import Any
 from weakref import WeakSet
 
@@ -51,7 +52,8 @@ def patch_thread_start() -> None:
     @wraps(start)
     def start_within(thread: threading.Thread) -> None:
         if (run := started_by_attempt(thread.run)) is not None:
-            vars(thread)["run"] = run
+            # It must remain a method: Sentry's own patch calls its function with the thread.
+            vars(thread)["run"] = MethodType(lambda _thread: run(), thread)
         start(thread)
 
     threading.Thread.start = start_within  # type: ignore[method-assign, assignment]

@@ -38,6 +38,10 @@ class StepFailures:
         """Record that the body's main task begins a step, which may be its reaction to any error so far."""
         self._before_main_step = len(self._failures)
 
+    def errors(self) -> list[BaseException]:
+        """Return the errors that steps have raised in the body."""
+        return [failure.error for failure in self._failures.values()]
+
     def position_of(self, error: BaseException) -> str:
         """Return the position of the step that has raised `error` itself, or an empty string."""
         failure = self._failures.get(id(error))

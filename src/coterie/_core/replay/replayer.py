@@ -49,6 +49,10 @@ class Replayer:
         """The steps whose undo has begun, although the body no longer asks for it."""
         self.last: int = max((detail.number for detail in details.values()), default=0)
         """The highest sequence number among the records."""
+        self.delivered: int = 0
+        """How many records the body has received."""
+        self.delivered_bytes: int = 0
+        """The size of their results."""
         self.unmatched: set[str] = set()
         """The positions of all records that do not match the body."""
         self.new_digests: dict[str, bytes] = {}
@@ -91,6 +95,8 @@ class Replayer:
         if position == CANCEL:
             self.body.cancel(detail.at, interrupt=detail.interrupts_all)
             return
+        self.delivered += 1
+        self.delivered_bytes += len(record.result)
         call = self.body.open[position]
         if isinstance(call, UndoCall):
             del self.body.undoable[position]

@@ -1,6 +1,5 @@
 """`Runs`: a process's access to the stored runs of its app. The other modules here take it as an argument."""
 
-import asyncio
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
@@ -31,6 +30,7 @@ from .hints import RunHints
 from .keys import RunKeys
 from .local_worker import LocalWorker
 from .payloads import Payloads
+from .pollers import Pollers
 from .queues import TICKS, Queue, run_queues_of
 from .state import RunRecord, StoredRun
 from .storage import RunStorage
@@ -84,8 +84,9 @@ class Runs:
         """The leases for finished runs that have their own `keep_s`, by that value."""
         self.watches: int = 0
         """How many callers are using a Store watch to wait for a run to end."""
-        self.pollers: dict[str, asyncio.Event] = {}
-        """By run path, the event that wakes polling callers early if the run ends on this node."""
+        self.pollers: Pollers = Pollers()
+        self.waiters: int = 0
+        """How many callers are waiting for a run that is not on this node."""
         self.has_warned_of_no_node: bool = False
         self._membership = runtime.block(MembershipBlock)
 

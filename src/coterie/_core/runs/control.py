@@ -18,7 +18,7 @@ from .causes import Cause
 from .client import Runs, check_cleaned_up
 from .ending import end_run
 from .stalls import RunStalls
-from .state import RunRecord, Status
+from .state import RunRecord, Status, encode
 from .writer import RunWriter
 
 _TERMINATE_S = 60.0
@@ -72,7 +72,7 @@ async def _terminate(runs: Runs, path: str) -> bool:
             await RunStalls(writer).load()  # So that their index entries are deleted too.
             await writer.load_answers()
             await writer.load_output()
-            journal = writer.final_journal().encoded
+            journal = encode(writer.records)
             await end_run(
                 writer, partial(transitions.terminate, now=runs.clock.time(), cause=cause, journal=journal)
             )

@@ -1,4 +1,4 @@
-"""Says that a step of a running run waits out a backoff, and lets `retry` end that.
+"""Says that a step of a workflow waits out a backoff, and lets `retry` end that.
 
 Writing that to the run's record would change its version, and so fence off the other steps in progress. Each
 delay is therefore an entry of its own, which is deleted with the journal at the latest.
@@ -6,14 +6,16 @@ delay is therefore an entry of its own, which is deleted with the journal at the
 
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from ..codec import record_decoder
 from ..effects import StepRecord, read_record
-from ..ports.store import Put
-from ..storage.commits import erase
+from ..errors import Conflict
+from ..ports.store import Check, Commit, Entry, Put
 from ..storage.reading import read_all
 from .causes import FailedAttempt, with_texts
 from .client import Runs
-from .state import RunRecord, Status, encode
+from .state import RunRecord, Status, StoredRun, encode
 
 
 class Delay(NamedTuple):
@@ -23,7 +25,7 @@ class Delay(NamedTuple):
     attempt: int
     """The number of the step's next attempt."""
     is_backoff: bool = True
-    """Unused. Stored entries have a value at this place."""
+    """False once `retry` has ended the backoff. The entry stays, because it has the failed attempts."""
 
 
 class DelayedStep(NamedTuple):
@@ -38,9 +40,18 @@ _read = record_decoder(Delay, "the delay of a step")
 _read_attempts = record_decoder(tuple[FailedAttempt, ...], "the failed attempts of a step")
 
 
+def is_delay_key(runs: Runs, run: RunRecord, key: str) -> bool:
+    """Return whether a key in a run's journal is that of a delay, of any owner."""
+    return key.startswith(_common_prefix(runs, run))
+
+
+def _common_prefix(runs: Runs, run: RunRecord) -> str:
+    return f"{runs.keys.journal(run.path, run.progress.generation)}delays/"
+
+
 def _prefix(runs: Runs, run: RunRecord) -> str:
-    """Return the prefix of the current owner's entries. Those of earlier owners are out of date."""
-    return f"{runs.keys.journal(run.path, run.progress.generation)}delays/{run.ownership.claims}/"
+    """Return the prefix of the last owner's entries. Those of earlier owners are out of date."""
+    return f"{_common_prefix(runs, run)}{run.ownership.claims}/"
 
 
 def put_delay(
@@ -54,29 +65,42 @@ def put_delay(
 
 async def read_delays(runs: Runs, run: RunRecord, *, limit: int) -> list[DelayedStep]:
     """Return up to `limit` steps of a run that are waiting out a backoff."""
-    if run.status is not Status.RUNNING:
+    if run.status not in {Status.RUNNING, Status.WAITING}:
         return []
-    prefix = _prefix(runs, run)
+    page = await runs.store.scan(_prefix(runs, run), limit=limit)
+    return [read_delay(runs, entry) for entry in page.entries]
+
+
+def read_delay(runs: Runs, entry: Entry) -> DelayedStep:
+    """Decode the entry of a delay."""
     decoded = runs.payload_hook.decode_text
-    delayed = []
-    for entry in (await runs.store.scan(prefix, limit=limit)).entries:
+    record = read_record(entry.value)
+    attempts = _read_attempts(record.result) if record.result else ()
+    delay = _read(record.detail)
+    delay = delay._replace(reason=decoded(delay.reason))
+    return DelayedStep(entry.key.rpartition("/")[2], delay, with_texts(attempts, decoded))
+
+
+async def backoffs_of(runs: Runs, run: RunRecord) -> dict[str, Entry]:
+    """Return the entries of the backoffs that `retry` has not ended, by their keys."""
+    entries = await read_all(runs.store, _prefix(runs, run))
+    return {entry.key: entry for entry in entries if _read(read_record(entry.value).detail).is_backoff}
+
+
+async def end_backoffs(runs: Runs, stored: StoredRun) -> bool:
+    """End the backoffs of a run's steps, and return whether there were any. A waiting run must be woken."""
+    unchanged = Check(runs.keys.record(stored.run.path), stored.version)
+    entries = await backoffs_of(runs, stored.run)
+    for key, entry in entries.items():
         record = read_record(entry.value)
-        attempts = _read_attempts(record.result) if record.result else ()
-        delay = _read(record.detail)
-        delay = delay._replace(reason=decoded(delay.reason))
-        delayed.append(DelayedStep(entry.key.removeprefix(prefix), delay, with_texts(attempts, decoded)))
-    return delayed
-
-
-async def backoff_keys(runs: Runs, run: RunRecord) -> list[str]:
-    """Return the keys of the delays."""
-    return [entry.key for entry in await read_all(runs.store, _prefix(runs, run))]
-
-
-async def end_backoffs(runs: Runs, run: RunRecord) -> bool:
-    """Have the owner retry the steps that are waiting out a backoff. Return whether there were any."""
-    keys = await backoff_keys(runs, run)
-    if keys:
-        await erase(runs.store, keys, ())
-        runs.hints.notify_owner(run)
-    return bool(keys)
+        ended = replace(record, detail=encode(_read(record.detail)._replace(is_backoff=False)))
+        try:
+            await runs.store.commit(
+                Commit((Put(key, encode(ended)),), checks=(unchanged, Check(key, entry.version)))
+            )
+        except Conflict:  # Unless the run has changed, this backoff has just ended by itself.
+            if (await runs.find(stored.run.path)).version != stored.version:
+                raise
+    if entries:
+        runs.hints.notify_owner(stored.run)
+    return bool(entries)

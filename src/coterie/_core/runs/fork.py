@@ -33,7 +33,7 @@ async def fork(runs: Runs, path: str, step: str = "", id_: str = "") -> str:
     payloads = runs.payloads(path_of(original.workflow, new_id))
     journal = b""
     if step:
-        journal = await payloads.keep(encode(_copy_records_before(step, records, path)))
+        journal = await payloads.keep_records(encode(_copy_records_before(step, records, path)))
     now = runs.clock.time()
     deadline: float = 0
     if original.request.timeout_s:

@@ -19,6 +19,7 @@ class RunKeys:
         self.unwatched: str = f"{app}/runs/"
         self.batches: str = f"{self.unwatched}batch/"
         self.stalled: str = f"{self.unwatched}stalled/"
+        self.long_histories: str = f"{self.unwatched}long/"
         self.sent: str = f"{self.unwatched}sent/"
         """The receipts for the outbox's messages that their senders may repeat."""
         self.backlog_sample: str = f"{self.unwatched}backlog-sample"

@@ -307,6 +307,7 @@ def new_record(
         expires=expires,
         has_remote_parent=start.has_remote_parent,
         keeps_id=keeps_id,
+        has_history_limit=workflow.has_body and start.chunk is None,
     )
     queue = ""
     if options.queue is not None:

@@ -94,7 +94,7 @@ async def _store_entries(writer: RunWriter, entries: list[_ArchivedEntry]) -> No
     for entry in entries:
         record = entry.record
         if entry.was_blob:
-            record = replace(record, result=await writer.store_payload(record.result, "a step's journal"))
+            record = replace(record, result=await writer.store_records(record.result))
         put = Put(writer.journal.prefix + entry.name, encode(record))
         size = sum(len(each.value) for each in (*puts, put))
         if puts and (len(puts) == _PUTS_PER_COMMIT or size > _BYTES_PER_COMMIT):

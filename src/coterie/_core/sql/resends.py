@@ -7,7 +7,7 @@ in the same way, as in `begin_messages`, and the engine drops the copies.
 from ..codec import text_digest
 from ..concurrency.threads import call_of_thread
 from ..effects import Execution, OperationId, digest_of
-from ..effects.messages import SENT_BY_WORKER
+from ..effects.messages import SENT_BY_WORKER, SentMessages
 from ..tasks.running_step import RunningStep
 
 
@@ -17,6 +17,7 @@ class Resends:
     def __init__(self) -> None:
         call = call_of_thread()
         scope = None if call is None or call.execution is None else call.execution.scope()
+        self._sent: SentMessages | None
         self._origin, self._sent = SENT_BY_WORKER.get() or ("", None)
         self._messages: list[OperationId] = []
         if call is not None and isinstance(scope, Execution) and not scope.repeatable:

@@ -16,6 +16,7 @@ from ..replay.commands import Arguments, Coro, StepCall
 from ..runs.causes import Cause
 from ..runs.journal import TASK_STEP, UNDO
 from ..runs.keys import RunKeys
+from ..runs.parents import AwaitedChild
 from ..runs.stalls import RunStalls
 from ..runs.state import Parent, RunRecord
 from ..runs.writer import RunWriter
@@ -93,8 +94,8 @@ class RunOfStep(Protocol):
         """Append a value to one of the run's outputs."""
         ...
 
-    async def wait_for_child[T](self, position: str, waiting: Awaitable[T]) -> T:
-        """Await the end of the child run that is the step at `position`."""
+    async def wait_for_child[T](self, child: AwaitedChild, waiting: Awaitable[T]) -> T:
+        """Await the end of a child run. Raises `RunSuspended` if the run is unloaded meanwhile."""
         ...
 
     async def pause(self, position: str, seconds: float) -> None:

@@ -30,7 +30,7 @@ class RunStatus:
     error: str
     """Why the run is retrying, is parked, is being undone, or did not succeed. Otherwise empty.
 
-    For a running run, `Handle.status` gives the last error of a step that waits for its next attempt.
+    For a workflow, `Handle.status` gives the last error of a step that waits for its next attempt.
     """
     unread: Mapping[str, int]
     """By signal name, how many signals the run had not received when it ended."""

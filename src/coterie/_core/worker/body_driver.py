@@ -14,8 +14,11 @@ from ..replay.body import Body
 from ..replay.commands import Coro, Recorded, SleepCall, StepCall, WaitCall
 from ..replay.ordering import Order
 from ..replay.replayer import Replayer
-from ..runs.exceptions import RunSuspended
+from ..runs.exceptions import MustPark, RunSuspended
 from ..runs.journal import CANCEL, read_detail
+
+_MAX_DELIVERIES = 1000
+"""How many records the body receives before the other tasks of the node get a turn."""
 
 
 class _Executor(Protocol):
@@ -29,6 +32,8 @@ class _Executor(Protocol):
 
     def deadline(self, call: SleepCall) -> Coro[float]: ...
 
+    def fire(self, call: SleepCall, deadline: float) -> StepRecord: ...
+
 
 class _Timer(NamedTuple):
     deadline: float
@@ -40,18 +45,18 @@ class _Timers:
     """The open timers of a body, ordered by deadline."""
 
     def __init__(self) -> None:
-        self.positions: set[str] = set()
+        self.deadlines: dict[str, float] = {}
         self._heap: list[_Timer] = []  # May still contain timers that have ended.
         self._serials = itertools.count()
 
     def add(self, position: str, deadline: float) -> None:
-        self.positions.add(position)
+        self.deadlines[position] = deadline
         heapq.heappush(self._heap, _Timer(deadline, next(self._serials), position))
 
     def earliest(self) -> str:
         """Return the position of the timer that is due first, or an empty string."""
         while self._heap:
-            if self._heap[0].position in self.positions:
+            if self._heap[0].position in self.deadlines:
                 return self._heap[0].position
             heapq.heappop(self._heap)
         return ""
@@ -125,7 +130,7 @@ class BodyDriver:
                         raise reason
                     return
                 calls = await self._take_changes(body)
-                await self._executor.prepare(calls, body.to_interrupt)
+                await self._prepare(calls, body)
                 if self.is_alone:
                     await self._execute_only_call(replayer)
                 else:
@@ -138,6 +143,14 @@ class BodyDriver:
             self.tasks.clear()
             self._interrupted.clear()
             self._halts.clear()
+            self.branches = 1  # The undos that may follow run one at a time.
+
+    async def _prepare(self, calls: list[Recorded], body: Body) -> None:
+        try:
+            await self._executor.prepare(calls, body.to_interrupt)
+        except MustPark as refusal:
+            self._halts.append(refusal)
+            raise await self._halt() from None
 
     def add_cancel(self, writing: Coro[StepRecord]) -> None:
         """Deliver the run's cancellation record before the records of the steps in progress."""
@@ -165,14 +178,15 @@ class BodyDriver:
         and no wait can be in the middle of a commit.
         """
         changed = body.take_changes()
-        if len(body.open) == 1 and not self.tasks and not self._timers.positions:  # The usual case.
+        if len(body.open) == 1 and not self.tasks and not self._timers.deadlines:  # The usual case.
             self.branches = 1
             self._waits_for_one = True
             return list(body.open.values())
         calls = [call for call in changed if call.position in body.open]
         new_timers = [call for call in calls if isinstance(call, SleepCall)]
         stale = [call.position for call in changed if call.position not in body.open]
-        self._timers.positions.difference_update(stale)
+        for position in stale:
+            self._timers.deadlines.pop(position, None)
         if new_timers:  # A new timer may be due earlier.
             stale.append(self._served_timer)
         stale_tasks = [self.tasks.pop(position) for position in stale if position in self.tasks]
@@ -180,7 +194,7 @@ class BodyDriver:
             await cancel_and_wait(stale_tasks)
             for position in stale:
                 self.order.drop(position)
-        timers = len(self._timers.positions) + len(new_timers)
+        timers = len(self._timers.deadlines) + len(new_timers)
         self.branches = len(body.open) - timers + min(timers, 1)
         self._waits_for_one = len(body.open) == 1
         return calls
@@ -251,22 +265,60 @@ class BodyDriver:
         self.order.notify()
 
     async def _deliver_next(self, replayer: Replayer) -> None:
-        """Wait for the next record in sequence, and give it to the body."""
+        """Wait for the next record in sequence, and give it to the body together with those that are ready.
+
+        A replay does the same. The calls that these records lead to then share their commits.
+        """
         while not self.is_halted:
             position = self.order.next
-            task = self.tasks.get(position)
-            if task is not None and _has_succeeded(task):
-                del self.tasks[position]
-                self._interrupted.pop(position, None)
-                self.deliver(replayer, position, task.result())
+            record = self._deliver_if_finished(replayer)
+            if record is not None:
+                fired_at = read_detail(record.detail).at if position == self._served_timer else 0.0
+                self._deliver_ready(replayer, fired_at)
                 return
             await self.order.changed()
         raise await self._halt()
 
+    def _deliver_if_finished(self, replayer: Replayer) -> StepRecord | None:
+        position = self.order.next
+        task = self.tasks.get(position)
+        if task is None or not _has_succeeded(task):
+            return None
+        del self.tasks[position]
+        self._interrupted.pop(position, None)
+        self.deliver(replayer, position, task.result())
+        return task.result()
+
+    def _deliver_ready(self, replayer: Replayer, fired_at: float) -> None:
+        """Deliver the steps that have finished, and the timers that were due when one has `fired_at`."""
+        body = replayer.body
+        for _ in range(_MAX_DELIVERIES):
+            if body.ended is not None or body.programming_error is not None:
+                return
+            if isinstance(body.open.get(self.order.next), StepCall):
+                if self._deliver_if_finished(replayer) is None:
+                    return
+            elif not fired_at or self.order.next or not self._fire_if_due(replayer, fired_at):
+                return
+
+    def _fire_if_due(self, replayer: Replayer, now: float) -> bool:
+        body = replayer.body
+        position = self._timers.earliest()
+        if not position or self._timers.deadlines[position] > now:
+            return False
+        call = body.open.get(position)
+        if not isinstance(call, SleepCall):  # The body has just withdrawn it.
+            del self._timers.deadlines[position]
+        elif body.has_new_wait:  # A pending signal wins over a timer that is due.
+            return False
+        else:
+            self.deliver(replayer, position, self._executor.fire(call, self._timers.deadlines[position]))
+        return True
+
     def deliver(self, replayer: Replayer, position: str, record: StepRecord) -> None:
         """Give the body the record that is next in sequence."""
         self.order.drop(position)
-        self._timers.positions.discard(position)
+        self._timers.deadlines.pop(position, None)
         replayer.deliver(position, record, read_detail(record.detail))
 
     async def _halt(self) -> BaseException:

@@ -23,6 +23,7 @@ from ..runs.encoding import decode_run
 from ..runs.exceptions import MustPark
 from ..runs.history import with_result_loaded
 from ..runs.journal import CHILD, UNDO
+from ..runs.parents import AwaitedChild
 from ..runs.payloads import blob_prefix
 from ..runs.starting import Start, start_run
 from ..runs.state import Parent, RunRecord, Status
@@ -67,7 +68,7 @@ class ChildStep(StepKind):
             start = await parent.retry_outages(partial(with_key_of_step, parent.runs, start, step.step_key))
         start = with_inherited_context(workflow.presence, start)
         path = await parent.retry_outages(partial(_start, parent, step.key + CHILD, start))
-        child = await _wait_for_child(step, path)
+        child = await _wait_for_child(step, self._awaited(step, path))
         child = await parent.retry_outages(partial(with_result_loaded, parent.runs, child))
         cause = child.outcome.cause
         if not child.has_ended or cause is None:
@@ -78,6 +79,14 @@ class ChildStep(StepKind):
         if cause.preserved:
             raise attach_original(failure, parent.runs.payload_hook.decode(cause.preserved))
         raise failure
+
+    def _awaited(self, step: RunningStep, path: str) -> AwaitedChild:
+        runs = step.run.writer.runs
+        queue = self._template.options.queue
+        lender = ""
+        if queue is not None and runs.queue_in_force(queue.name)._has_limits:
+            lender = step.run.record.lenders.get(queue.name, "")
+        return AwaitedChild(path, step.key + CHILD, lender, self._template.workflow.has_body)
 
     def _child_link(self, step_name: str) -> str:
         return link_to_child(step_name, self._template.workflow.base, self._template.options.id)
@@ -100,7 +109,7 @@ class ChildStep(StepKind):
             await parent.retry_outages(
                 partial(cancel, parent.runs, path, interrupt=parent.run.is_interrupting)
             )
-        child = await _wait_for_child(step, path)
+        child = await _wait_for_child(step, self._awaited(step, path))
         if child.status is Status.PARKED:
             raise MustPark(f"the child run {path} is parked")
         return await parent.retry_outages(partial(may_have_acted, parent.runs, child))
@@ -141,14 +150,14 @@ async def _start(parent: RunWriter, key: str, start: Start) -> str:
     return start.path
 
 
-async def _wait_for_child(step: RunningStep, path: str) -> RunRecord:
+async def _wait_for_child(step: RunningStep, awaited: AwaitedChild) -> RunRecord:
     """Return the record of a child once the child has ended or is parked."""
     parent = step.run.writer
-    waiting = parent.retry_outages(partial(wait_until_settled, parent.runs, path))
+    waiting = parent.retry_outages(partial(wait_until_settled, parent.runs, awaited.path))
     try:
-        child = await step.run.wait_for_child(step.call.position, waiting)
+        child = await step.run.wait_for_child(awaited, waiting)
     except NotFound:
-        entry = await _read_entry(parent, step.key + CHILD)
+        entry = await _read_entry(parent, awaited.key)
         if entry is None or not entry.detail:
             raise
         child = decode_run(entry.detail, parent.runs.payload_hook)

@@ -5,10 +5,13 @@ for after a run has failed, see `tasks/recovery.py`.
 """
 
 import logging
+from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Protocol
 
 from ..cluster.claims import Lost
 from ..effects import Again, Execution, RetryPolicy, is_outage
+from ..effects.error_registry import drop_tracebacks
 from ..errors import CoterieError, Diverged, RemoteError
 from ..replay.commands import StepCall
 from ..runs import transitions
@@ -28,8 +31,12 @@ _UNDO_POLICY = RetryPolicy(attempts=100, longest_s=60.0)
 """An undo is retried for most of an hour, and then the run is parked."""
 _MANY_OUTAGES = 5
 """After this many outages, the retries of a step are logged as warnings."""
+_MAX_IN_MEMORY_S = 20.0
+"""A run leaves its node for a longer backoff. The default policy has none, and those of undos are bounded."""
 _LONG_PAUSE_S = 10.0
 """During an outage, only a longer backoff is stored so that `retry` can end it. That costs two commits."""
+
+type _Pause = Callable[[str, float], Awaitable[None]]
 
 
 def retry_policy(call: StepCall, *, undoes: bool) -> RetryPolicy:
@@ -70,13 +77,15 @@ class _Retried(Protocol):
     owned: OwnedRun
     call: StepCall
     name: str
+    undoes: bool
     failed_attempts: tuple[FailedAttempt, ...]
 
 
-async def back_off(step: _Retried, execution: Execution, verdict: Again) -> None:
+async def back_off(step: _Retried, execution: Execution, verdict: Again, pause: _Pause) -> None:
     """Wait before the next attempt of a step or an undo.
 
-    The step of a workflow waits in memory. A task waits in the engine, so this raises `RunSuspended` for it.
+    A task waits in the engine, so this raises `RunSuspended` for it. So may `pause`, with which the step of a
+    workflow waits out a long backoff.
     """
     owned, history = step.owned, step.failed_attempts
     error = verdict.error
@@ -86,12 +95,31 @@ async def back_off(step: _Retried, execution: Execution, verdict: Again) -> None
             level = logging.INFO
         text = "%s of %s failed and will be retried: %s"
         _log.log(level, text, step.name, owned.writer.path, format_error(error), exc_info=unexpected(error))
+        drop_tracebacks(error)
     if owned.definition.has_body:
-        await owned.back_off(step.call.position, _delay_of(step.name, verdict), verdict.pause_s, history)
+        await _back_off_in_workflow(step, execution, verdict, pause)
     elif error is not None:  # Without an error, the task's timer has fired, whatever this node's clock says.
         await _store_backoff(owned, execution, verdict, format_error(error), history)
         raise RunSuspended
     await owned.writer.check_owned()  # Otherwise the retry could run after another node has undone the step.
+
+
+async def _back_off_in_workflow(step: _Retried, execution: Execution, verdict: Again, pause: _Pause) -> None:
+    owned, position = step.owned, step.call.position
+    run, runtime = owned.writer.run, owned.runs.runtime
+    delay, seconds = _delay_of(step.name, verdict), verdict.pause_s
+    if verdict.error is None and not step.undoes:  # An earlier owner has begun this backoff.
+        earlier = owned.backoffs.earlier(position)
+        if run.is_being_undone or (earlier is not None and not earlier.delay.is_backoff):
+            return
+        if earlier is not None:
+            delay = earlier.delay
+            seconds = verdict.tries.due - runtime.ports.clock.time()
+    sleep: Callable[[], Awaitable[None]] = partial(runtime.ports.clock.sleep, seconds)
+    if seconds > _MAX_IN_MEMORY_S and not step.undoes:
+        await runtime.supervisor.postpone(execution, verdict)
+        sleep = partial(pause, position, seconds)
+    await owned.backoffs.wait(position, delay, step.failed_attempts, sleep)
 
 
 def _delay_of(name: str, verdict: Again) -> Delay | None:

@@ -5,10 +5,11 @@ import logging
 from functools import partial
 
 from ..cluster.claims import Lost
-from ..effects.error_registry import cut_traceback
+from ..effects.error_registry import cut_traceback, drop_tracebacks
 from ..errors import Parked
 from ..ports.context import CURRENT, Call, own_context
 from ..runs import transitions
+from ..runs.ending import park_run
 from ..runs.exceptions import AwaitsFix, MustPark, RunSuspended
 from ..runs.state import Status, StoredRun
 from ..runs.step_archives import restore_steps
@@ -69,13 +70,16 @@ class RunExecutor:
                     self.owned.is_recovered = False
                     self._executor = WorkflowExecutor(self.owned)
                     await self._execute_generation()
-            except RunSuspended:
+            except RunSuspended as suspension:
+                drop_tracebacks(suspension)
                 await self.writer.save()
             except Lost:
                 raise
             except (Exception, MustPark) as error:  # noqa: BLE001 - whatever it is, a person has to see it
                 await self._park(error)
-        except Lost:
+                drop_tracebacks(error)
+        except Lost as loss:
+            drop_tracebacks(loss)
             if self.writer.stored is not None:
                 _log.info("the run %s was cancelled or has moved to another node", self.writer.path)
         finally:
@@ -85,6 +89,8 @@ class RunExecutor:
             await self.owned.stalls.close()
             if self.writer.output is not None:
                 await self.writer.output.close()
+            if isinstance(self._executor, WorkflowExecutor):
+                self._executor.release()
 
     async def _execute_generation(self) -> None:
         with run_span(self.writer.run) as span:
@@ -109,6 +115,7 @@ class RunExecutor:
             await writer.load_answers()
         await writer.load_journal()
         await self.owned.stalls.load()
+        await self.owned.backoffs.load()
         if writer.run.progress.retries:
             await restore_steps(writer)
         if self._runtime.app.declared(Output):
@@ -142,7 +149,7 @@ class RunExecutor:
             failed_calls=failed_calls,
         )
         await self.owned.stalls.end_all()
-        await writer.apply(park)
+        await park_run(writer, park)
         text = f"the run {writer.path} is parked: {reason}"
         if failed_calls:  # The error itself has been reported.
             _log.warning("%s", text)
@@ -167,7 +174,7 @@ class RunExecutor:
                 return
             if current is None or not self._may_continue(StoredRun(writer.stored, writer.version), current):
                 self.task.cancel()
-        await self.owned.check_backoffs()
+        await self.owned.backoffs.check()
 
     def _may_continue(self, known: StoredRun, current: StoredRun) -> bool:
         if current.version == known.version:

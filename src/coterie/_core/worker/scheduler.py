@@ -18,6 +18,7 @@ from ..runs import transitions
 from ..runs.client import Runs
 from ..runs.expiry import has_timed_out, time_out
 from ..runs.hints import POLL_S
+from ..runs.parents import do_all_nodes_wake_parents, wake_all_parents
 from ..runs.ready_queues import ReadyQueue
 from ..runs.state import ON_TIMER
 from ..runs.storage import FIRST_PAGE, TimedRun
@@ -41,6 +42,7 @@ class Scheduler:
         self._last_pass_at = -math.inf
         """The time at which the previous pass read its last page of timers."""
         self._woken = asyncio.Event()
+        self._members_changed = asyncio.Event()
 
     def wake(self) -> None:
         """Read the timers now, because one may be due before the next poll."""
@@ -54,6 +56,7 @@ class Scheduler:
 
     def on_member_event(self, _event: MemberEvent) -> None:
         """Read the timers now if the change has perhaps made this node a timekeeper."""
+        self._members_changed.set()
         if self._timekeeping.is_mine:
             self.wake()
 
@@ -66,6 +69,17 @@ class Scheduler:
             if self._timekeeping.is_mine:
                 wait_s = min(wait_s, self._next_at - self._runs.clock.time())
             await wait_at_most(self._woken, wait_s)
+
+    async def guard_parents(self) -> NoReturn:
+        """Wake the waiting parents whenever a node appears that would not wake them."""
+        were_safe = True
+        while True:
+            self._members_changed.clear()
+            are_safe = do_all_nodes_wake_parents(self._runs)
+            if were_safe and not are_safe:
+                await wake_all_parents(self._runs)
+            were_safe = are_safe
+            await self._members_changed.wait()
 
     async def _fire_due(self) -> float:
         """Fire the timers that are due, and return the time at which to check again."""

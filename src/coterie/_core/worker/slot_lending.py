@@ -38,10 +38,7 @@ class SlotLender:
         step = current().work
         if not isinstance(step, RunningStep):
             return {}
-        run = step.run.record
-        if run.ownership.has_slot:
-            return {**run.routing.lenders, run.routing.queue: run.path}
-        return run.routing.lenders
+        return step.run.record.lenders
 
     def lending(self, awaited: str, *, with_slot: bool) -> AbstractContextManager[object]:
         """Let other runs use the caller's room on this node, and possibly `awaited` its slot in a queue."""

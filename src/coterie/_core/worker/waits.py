@@ -1,8 +1,10 @@
 """How a run waits for a timer, a signal or a child, and when it is unloaded from memory while it waits."""
 
 import asyncio
+import math
 from collections.abc import Awaitable
 from contextlib import aclosing, suppress
+from contextvars import Context
 from functools import partial
 from typing import NamedTuple
 
@@ -16,7 +18,8 @@ from ..runs.exceptions import RunSuspended
 from ..runs.hints import POLL_S
 from ..runs.journal import START_SUFFIX, StepDetail, read_detail
 from ..runs.mailbox import Mailbox
-from ..runs.state import FOREVER_S, RunRecord, encode
+from ..runs.parents import UNCONFIRMED_S, AwaitedChild, change_wait, mark_children, may_leave, next_look_at
+from ..runs.state import FOREVER_S, RunRecord, Status, encode
 from ..runs.writer import NewRecord
 from .body_driver import BodyDriver
 from .owned_run import OwnedRun
@@ -27,13 +30,18 @@ _MAX_IDLE_S = 10.0
 """A run that has nothing to do for longer than this is suspended."""
 _LONG_JOURNAL = 8
 """A run with this many records first waits for a signal in memory, to avoid a costly replay."""
-_MAX_EVICTION_S = 600.0
-"""How long a parent that was evicted from a crowded node may take to notice that its child has ended."""
+_QUIET_S_PER_RECORD = 0.02
+"""A parent stays in memory for longer, the more its replay would cost."""
 
 
 class _Wait(NamedTuple):
     until: float
     signal: str = ""
+
+
+class _Suspension(NamedTuple):
+    waits: tuple[_Wait, ...]
+    children: tuple[AwaitedChild, ...]
 
 
 class Waits:
@@ -46,7 +54,13 @@ class Waits:
         self._clock = owned.runs.clock
         self._driver = driver
         self._open: dict[str, _Wait] = {}
-        self._suspended: tuple[_Wait, ...] = ()
+        self._children: dict[AwaitedChild, asyncio.Timeout] = {}
+        """The children that the run waits for, each with the means to stop that wait."""
+        self._watching: asyncio.Task[None] | None = None
+        self._quiet_s = 0.0
+        """For how long no wait for a child has begun or ended."""
+        self._may_leave_children = False
+        self._suspension: _Suspension | None = None
 
     # Timers.
 
@@ -57,13 +71,15 @@ class Waits:
             await self._idle(call.position, _Wait(until))
         # An earlier record may make the body cancel the timer.
         await self._driver.wait_for_earlier_records(call)
+        return self.fire(call, until)
+
+    def fire(self, call: SleepCall, until: float) -> StepRecord:
+        """Buffer the record of a timer that is due, and whose turn it is."""
         now = max(until, self._clock.time())
         number = self._driver.order.number(call.position)
         detail = StepDetail(now, took_s=now - until + call.seconds, number=number, delay_s=call.seconds)
         record = StepRecord(call.name, b"", encode(detail))
         self._writer.add(call.position, record)
-        if self._writer.branches:
-            await self._writer.save()
         return record
 
     async def deadline(self, call: Recorded, seconds: float, *, may_suspend: bool = False) -> float:
@@ -162,28 +178,56 @@ class Waits:
 
     # Children.
 
-    async def child[T](self, position: str, waiting: Awaitable[T]) -> T:
-        """Wait for a child run. Parents leave a crowded node, or their children would find no room."""
-        task = asyncio.ensure_future(waiting)
+    async def child[T](self, child: AwaitedChild, waiting: Awaitable[T]) -> T:
+        """Wait for a child run. If that takes long, the run leaves the node: see `runs/parents.py`."""
+        scope = asyncio.timeout(None)
         try:
-            while True:
-                await asyncio.wait([task], timeout=POLL_S)
-                if task.done():
-                    return task.result()
-                self._open.pop(position, None)
-                if self._capacity.is_crowded:
-                    now = await self._clock.now()
-                    age_s = now - self._writer.run.progress.began
-                    away_s = min(max(2 * _MAX_IDLE_S, age_s / 10), _MAX_EVICTION_S)
-                    self._open[position] = _Wait(now + away_s)
-                self._leave_if_idle()
+            async with scope:
+                self._children[child] = scope
+                self._note_change_of_children()
+                return await waiting
+        except TimeoutError:
+            if scope.expired():
+                raise RunSuspended from None
+            raise
         finally:
-            self._open.pop(position, None)
-            if not task.done():
-                await cancel_and_wait([task])
+            del self._children[child]
+            self._note_change_of_children()
+
+    def _note_change_of_children(self) -> None:
+        self._quiet_s = 0.0
+        self._may_leave_children = False
+        if self._children and self._watching is None:
+            self._watching = asyncio.create_task(self._watch_children(), context=Context())
+        elif not self._children and self._watching is not None:
+            self._watching.cancel()
+            self._watching = None
+
+    async def _watch_children(self) -> None:
+        """Decide when the run may leave its children, and then stop the waits for them."""
+        while True:
+            await asyncio.sleep(_CHECK_S)
+            self._quiet_s += _CHECK_S
+            if not self._may_leave_children and not self._driver.is_halted:
+                self._may_leave_children = await self._is_time_to_leave_children()
+            if self._must_leave():
+                for scope in self._children.values():
+                    if not scope.expired():
+                        scope.reschedule(0)
+
+    async def _is_time_to_leave_children(self) -> bool:
+        quiet_s = self._quiet_s
+        if self._capacity.is_crowded and quiet_s >= POLL_S:  # Its children would find no room.
+            return True
+        due_s = math.ceil(_CHECK_S + _QUIET_S_PER_RECORD * len(self._writer.records))
+        if quiet_s < due_s or (quiet_s - due_s) % POLL_S:
+            return False
+        with suppress(CoterieError):
+            return await may_leave(self._owned.runs, tuple(self._children)) and self._quiet_s == quiet_s
+        return False
 
     async def pause(self, position: str, seconds: float) -> None:
-        """Wait between two polls of a remote child. Nothing is recorded."""
+        """Wait out a backoff, or the time between two polls of a remote child. Nothing is recorded."""
         until = await self._clock.now() + seconds
         while await self._clock.now() < until:
             await self._idle(position, _Wait(until))
@@ -194,38 +238,61 @@ class Waits:
         """Sleep briefly, or raise `RunSuspended` if the whole run has nothing to do."""
         self._open[position] = wait
         try:
-            self._leave_if_idle()
+            if self._must_leave():
+                raise RunSuspended
             await self._owned.pause(max(0.0, min(_CHECK_S, wait.until - self._clock.time())))
         finally:
             del self._open[position]
-        if self._suspended:
+        if self._suspension is not None:
             raise RunSuspended
 
-    def _leave_if_idle(self) -> None:
-        waits = self._open.values()
-        if not self._suspended and len(waits) == self._driver.branches:
-            first = min(waits)
+    def _must_leave(self) -> bool:
+        """Decide to suspend the run if all of its branches only wait. Return whether it has to stop."""
+        waits, children = self._open.values(), self._children
+        only_waits = len(waits) + len(children) == self._driver.branches
+        if self._suspension is None and only_waits and (self._may_leave_children or not children):
+            first = min(waits, default=_Wait(math.inf))
             is_long = first.until - self._clock.time() > _MAX_IDLE_S
-            if is_long or (first.signal and len(waits) == 1):
-                self._suspended = tuple(waits)
-        if self._suspended or self._driver.is_halted:
-            raise RunSuspended
+            if is_long or (first.signal and self._driver.branches == 1):
+                self._suspension = _Suspension(tuple(waits), tuple(children))
+        return self._suspension is not None or self._driver.is_halted
 
     async def store_suspension(self) -> None:
         """If the run stopped because it is only waiting, store what wakes it. Any node may continue it."""
-        while self._suspended:
-            mailbox = await self._writer.read_mailbox()
-            if await self._writer.apply(
-                partial(self._suspend, mailbox), also=Commit(checks=(mailbox.unchanged,))
-            ):
-                return
+        suspension, writer = self._suspension, self._writer
+        if suspension is None:
+            return
+        are_marked = not suspension.children or await mark_children(writer, suspension.children)
+        while True:
+            mailbox = await writer.read_mailbox()
+            suspend = partial(self._suspend, suspension, mailbox)
+            if await writer.apply(suspend, also=Commit(checks=(mailbox.unchanged,))):
+                break
+        if writer.run.status is not Status.WAITING:
+            return
+        if not are_marked or await self._owned.backoffs.were_ended():
+            await change_wait(writer, transitions.wake(writer.run, at=self._clock.time()))
+        elif suspension.children:
+            await self._confirm(suspension.children)
 
-    def _suspend(self, mailbox: Mailbox, run: RunRecord) -> RunRecord:
-        signals = sorted({wait.signal for wait in self._suspended if wait.signal})
-        waiting = transitions.suspend(run, until=min(self._suspended).until, signals=tuple(signals))
-        if mailbox.oldest(*signals) is None:
+    async def _confirm(self, children: tuple[AwaitedChild, ...]) -> None:
+        writer = self._writer
+        until = await next_look_at(writer, children)
+        if until is None:
+            await change_wait(writer, transitions.wake(writer.run, at=self._clock.time()))
+        else:
+            await change_wait(writer, transitions.extend_wait(writer.run, until=until))
+
+    def _suspend(self, suspension: _Suspension, mailbox: Mailbox, run: RunRecord) -> RunRecord:
+        signals = sorted({wait.signal for wait in suspension.waits if wait.signal})
+        until = min((wait.until for wait in suspension.waits), default=0.0)
+        waiting = transitions.suspend(run, until=until, signals=tuple(signals))
+        if mailbox.oldest(*signals) is not None:
+            return transitions.wake(waiting, at=self._clock.time())  # A signal has arrived meanwhile.
+        if not suspension.children:
             return waiting
-        return transitions.wake(waiting, at=self._clock.time())  # A signal has arrived meanwhile.
+        waiting = transitions.with_awaited_children(waiting)
+        return transitions.extend_wait(waiting, until=self._clock.time() + UNCONFIRMED_S)
 
 
 async def _wait_for_change(store: Store, check: Check) -> bool:

@@ -121,6 +121,7 @@ class Worker:
         self._background.run("the controls of the queues", self._controls.follow)
         self._fetching.run("claiming runs", self._fetcher.run)
         self._background.run("the timers of runs", self._scheduler.run)
+        self._background.run("parents beside older nodes", self._scheduler.guard_parents)
         self._background.run("runs without a node", self._rescuer.run)
 
     async def retire(self) -> None:

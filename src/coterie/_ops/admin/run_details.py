@@ -179,7 +179,8 @@ def _story(inspected: Inspection, summary: RunSummary, now: float) -> str:
         undone = ", and its steps were undone" if any(each.state == "undone" for each in steps) else ""
         return f"{ended}{undone}: {note}"
     if delay is not None:
-        state = note or f"is running on {run.ownership.node}"
+        place = f"is running on {run.ownership.node}" if run.status is Status.RUNNING else "is on no node"
+        state = note or place
         return f"{state}. It waits at attempt {delay.attempt}, because {redact(delay.reason)}"
     if note:
         return note

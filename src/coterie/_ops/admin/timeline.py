@@ -125,6 +125,8 @@ def _add_backoffs(inspected: Inspection) -> None:
         if step is not None and failed_attempts:
             step.failed_attempts = failed_attempts
             step.attempts = failed_attempts[-1].number + 1
+        if step is not None and step.state == "next":
+            step.state = "waits"
 
 
 def find_stopped_step(inspected: Inspection) -> TimelineStep | None:

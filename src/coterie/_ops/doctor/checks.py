@@ -130,6 +130,11 @@ CHECKS = DoctorChecks({
         "Their work was never done. Retry them with `coterie runs retry`, or give them up with "
         "`coterie runs delete`.",
     ),
+    "long_history": DoctorCheck(
+        "warning", "workflows", "coterie runs show TARGET {0}",
+        "Each replay takes longer, and at the limit the run is parked. Let the workflow call "
+        "`continue_as_new`, or raise the setting `history_records` or `history_mb`.",
+    ),
     "inputs_failing": DoctorCheck(
         "warning", "workflows", "coterie runs batches TARGET",
         "Inputs in those chunks have failed with an error that the app does not declare. The batch continues "

@@ -20,6 +20,7 @@ from coterie._core.node.status import FACTS
 from coterie._core.ports.run_table import ErrorGroup
 from coterie._core.runs.client import Runs
 from coterie._core.runs.filters import Filter
+from coterie._core.runs.history_limit import long_histories
 from coterie._core.runs.search import find_runs
 from coterie._core.runs.stalls import stalled_runs
 from coterie._core.runs.state import Status
@@ -192,6 +193,7 @@ async def _coordination(runtime: Runtime, facts: Facts) -> None:
 async def _workflows(runtime: Runtime, facts: Facts) -> None:
     if (runs := runtime.bindings.get(Runs)) is not None:
         facts.parked = await find_runs(runs, Filter(statuses=(Status.PARKED,)), limit=MAX_COUNTED)
+        facts.long_histories = await long_histories(runs)
         facts.controls = await runs.controls.read()
         facts.backlogs = await backlogs(runs, facts.controls, facts.now, MAX_COUNTED)
         if facts.members:

@@ -114,6 +114,8 @@ def test_the_database_is_the_default_engine_and_migrate_prepares_it(project: Pro
     server = sa.create_engine(project.url, poolclass=sa.NullPool, isolation_level="AUTOCOMMIT")
     with server.connect() as connection:
         connection.execute(sa.text(f"CREATE DATABASE {copy.url.database} TEMPLATE {project.url.database}"))
+    copy.run(MANAGE, "coterie", "queues", "pause", "--all", status=2)
+    copy.run(MANAGE, "coterie", "data", "reset-engine", "--yes")
     copy.run(MANAGE, "coterie", "queues", "pause", "--all")
     listed = copy.run(MANAGE, "coterie", "runs")
     assert "is paused" in listed

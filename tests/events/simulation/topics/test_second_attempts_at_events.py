@@ -137,7 +137,7 @@ async def test_a_retry_publishes_only_the_events_that_are_new(how: str, again: s
         if how == "many" or (how == "many, then each" and rows):
             await topic.publish_many(unsent)
         else:
-            for row in unsent:
+            for row in dict.fromkeys(unsent) if how == "publish" else unsent:  # Equal ones would be refused.
                 await topic.publish(row, id=row if how == "id" else "")
         fail()
 
@@ -145,4 +145,4 @@ async def test_a_retry_publishes_only_the_events_that_are_new(how: str, again: s
     async with Cluster(app, nodes=1):
         await work()
         published = "".join(sorted(each.value for each in await events_of(topic)))
-        assert published == ("abcd" if how == "id" else "aabcd")
+        assert published == ("abcd" if how in {"id", "publish"} else "aabcd")

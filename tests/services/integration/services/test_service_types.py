@@ -321,12 +321,14 @@ async def test_methods_behind_decorators_and_of_generic_bases_can_be_called(plac
     assert await client.kind(Point(1), [Point(2)]) == "Point [Point(x=2, y=0)]"
 
 
-async def test_a_datetime_arrives_in_utc(place: Place) -> None:
+async def test_a_datetime_arrives_with_its_offset(place: Place) -> None:
     client = await place.serve(Points())
     berlin = ZoneInfo("Europe/Berlin")
     tomorrow = await client.tomorrow(datetime(2026, 10, 24, 9, tzinfo=berlin))
-    assert tomorrow.tzinfo is UTC
-    assert tomorrow.astimezone(berlin).hour == 8, "the clocks have changed, and the service knows UTC only"
+    assert tomorrow.utcoffset() == timedelta(hours=2)
+    assert tomorrow.astimezone(berlin).hour == 8, (
+        "the clocks have changed, and the service knows only the offset"
+    )
 
 
 async def test_an_object_of_a_subclass_is_refused_instead_of_cut(place: Place) -> None:

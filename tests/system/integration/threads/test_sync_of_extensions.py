@@ -117,7 +117,7 @@ def test_a_retry_does_not_repeat_what_a_pool_has_done_in_another_order() -> None
         @pooled.task(retry=Retry(attempts=3, base_s=0.01))
         def fan_out() -> None:
             attempts.append(delays_s := [0, 0.02, 0.04, 0.06][:: (-1) ** len(attempts)])
-            list(pool.map(count, "abbc", delays_s))
+            list(pool.map(count, "abcd", delays_s))
             if len(attempts) < 3:
                 raise OSError("not yet")
 
@@ -129,4 +129,4 @@ def test_a_retry_does_not_repeat_what_a_pool_has_done_in_another_order() -> None
             read = takewhile(lambda event: event.value != "end", counted.sync.read(start="earliest"))
             names = sorted(event.value for event in read)
             del read  # Closes the reader while the node still runs.
-            assert names == list("aabbbbccc")
+            assert names == list("aabbcccdd")

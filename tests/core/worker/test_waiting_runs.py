@@ -1,0 +1,185 @@
+"""A workflow that waits for a child or a long backoff leaves its node, and nothing keeps it from waking."""
+
+import asyncio
+import time
+from contextlib import suppress
+from random import Random
+
+import pytest
+from virtual import FaultyCluster, simulate, until, virtual
+
+from coterie import App, Retry, first, gather, receive, sleep, step
+from coterie._core.runs.parents import WAKES_PARENTS
+from coterie._ops.admin.run_details import show_run
+from coterie.errors import Cancelled, Parked
+from coterie.testing import Cluster, run_workflow
+
+app = App("family")
+go = app.signal("go", int)
+single = app.queue("single", concurrency=1)
+HOURLY = Retry(attempts=3, base_s=3600, longest_s=3600)
+calls: list[str] = []
+
+
+@pytest.fixture(autouse=True)
+def _no_calls() -> None:
+    calls.clear()
+
+
+@app.workflow
+async def listen() -> int:
+    return 1 // await receive(go)
+
+
+@app.workflow
+async def nap(seconds: float) -> float:
+    await sleep(seconds)
+    return seconds
+
+
+@app.task
+async def work(seconds: float) -> float:
+    await asyncio.sleep(seconds)
+    return seconds
+
+
+@app.workflow
+async def parent() -> int:
+    return await step(listen.options(id="child"))
+
+
+@app.workflow
+async def family(delays: list[float]) -> float:
+    return sum(await gather(step(nap if at % 2 else work, each) for at, each in enumerate(delays)))
+
+
+@app.workflow
+async def lend() -> list[float]:
+    return await gather(step(nap.options(queue=single), 30.0 + each) for each in range(3))
+
+
+@app.workflow
+async def race(child_s: float, own_s: float) -> int:
+    return (await first(step(nap, child_s), sleep(own_s)))[0]
+
+
+async def fail() -> None:
+    calls.append("fail")
+    raise OSError(f"attempt {len(calls)}")
+
+
+@app.workflow
+async def insist() -> None:
+    await gather(step(fail, retry=HOURLY), receive(go))
+
+
+async def has_left(run) -> None:
+    while (await run.status()).status != "waiting":
+        await asyncio.sleep(0.25)
+
+
+@pytest.mark.parametrize("end", ["result", "bug", "cancel", "terminate"])
+@virtual
+async def test_a_parent_leaves_and_wakes_however_its_child_settles(end: str) -> None:
+    async with FaultyCluster(app) as cluster:
+        run, child = await parent.start(), listen.handle("child")
+        await asyncio.sleep(5)
+        page = await show_run(cluster.nodes[0].runtime, run.path)
+        assert (page.status, page.story) == ("waiting", "waits for its children")
+        await asyncio.sleep(60)
+        async with asyncio.timeout(1):
+            await (
+                child.signal(go, int(end == "result")) if end in {"result", "bug"} else getattr(child, end)()
+            )
+            with suppress(Parked, Cancelled):
+                assert await run.result() == 1
+
+
+@pytest.mark.parametrize("fault", ["lost", "late", "slow", "frozen", "killed"])
+def test_no_fault_at_any_write_loses_a_wake(fault: str) -> None:
+    async def scenario(at: int) -> bool:
+        dice = Random(at)  # Parents leave after two seconds, so some children end while theirs does.
+        delays = [dice.choice((dice.uniform(1.9, 2.1), 2.0, 5.0)), dice.uniform(4, 25)]
+        async with FaultyCluster(app, nodes=2) as cluster:
+            run = await family.start(delays)
+            writes = iter(range(1000))
+            cluster.fault = lambda write: (fault, 2.0) if "/run" in write and next(writes) == at else None
+            async with asyncio.timeout(120):
+                while (status := (await run.status()).status) != "done":
+                    assert status != "parked"
+                    await asyncio.sleep(2)
+            assert await run.result() == sum(delays)
+            return next(writes) > at
+
+    struck = [simulate(lambda at=at: scenario(at), at) for at in range(24)]
+    assert struck[:8] == [True] * 8
+    assert not struck[-1]
+
+
+@virtual
+async def test_a_parent_lends_its_slot_from_the_engine() -> None:
+    async with FaultyCluster(app):
+        run = await lend.options(queue=single).start()
+        async with asyncio.timeout(10):
+            await has_left(run)
+        async with asyncio.timeout(100):
+            assert await run.result() == [30, 31, 32]
+
+
+@pytest.mark.parametrize(("child_s", "own_s"), [(100, 200), (200, 100)])
+@virtual
+async def test_a_waiting_parent_keeps_its_own_timer(child_s: int, own_s: int) -> None:
+    async with FaultyCluster(app, lease_s=30):
+        began = time.monotonic()
+        run = await race.start(child_s, own_s)
+        await has_left(run)
+        assert await run.result() == (own_s < child_s)
+        assert time.monotonic() - began < 102
+
+
+@virtual
+async def test_parents_return_when_a_node_joins_that_would_not_wake_them(monkeypatch) -> None:
+    async with FaultyCluster(app) as cluster:
+        run = await parent.start()
+        await has_left(run)
+        monkeypatch.setattr(WAKES_PARENTS, "make", lambda *_, **__: None)
+        await cluster.add()
+        await asyncio.sleep(30)
+        assert (await run.status()).status == "running"
+
+
+async def test_the_test_helper_skips_the_sleep_of_a_child() -> None:
+    assert await run_workflow(app, race, 86_400.0, 3 * 86_400.0, crash_at="") == 0
+
+
+@pytest.mark.parametrize("retry_after_s", [0, 0.001, 30])
+@virtual
+async def test_a_long_backoff_is_shown_kept_and_ended_by_a_retry(retry_after_s: float) -> None:
+    async with FaultyCluster(app, lease_s=30) as cluster:
+        run = await insist.start()
+        while not (await run.status()).error:
+            await asyncio.sleep(0.001)
+        await asyncio.sleep(retry_after_s)
+        await run.retry()
+        async with asyncio.timeout(3):
+            await until(lambda: len(calls) == 2)
+        await has_left(run)
+        await run.signal(go, 1)  # It wakes the run, which then goes on with its backoff.
+        await asyncio.sleep(60)
+        status = await run.status()
+        assert (len(calls), status.status, status.attempt) == (2, "waiting", 3)
+        assert "attempt 2" in status.error
+        [failing] = [
+            each for each in (await show_run(cluster.nodes[0].runtime, run.path)).steps if each.step == "fail"
+        ]
+        assert (failing.state, len(failing.failed_attempts)) == ("waits", 2)
+        await run.cancel()
+        async with asyncio.timeout(3):
+            await until(lambda: len(calls) == 3)
+
+
+def test_a_test_cluster_skips_a_long_backoff() -> None:
+    with Cluster(app).sync as cluster:
+        insist.sync.start()
+        cluster.run_until_idle()
+    assert len(calls) == 3
