@@ -15,12 +15,11 @@ from uuid import UUID
 import msgspec
 
 from .descriptions import decodable, hashed_types
+from .shapes import MAX_OWN_DEPTH, check_shape
 
 _Container = list[object] | dict[object, object]
 
 _MAX_DEPTH = 100
-_MAX_OWN_DEPTH = 200
-"""The depth limit for values that the application sends or stores, which may wrap a value from outside."""
 _SCALAR_BYTES = bytes(each for each in range(256) if not (0x80 <= each <= 0x9F or 0xDC <= each <= 0xDF))
 """All byte values that do not start an array or a map in msgpack."""
 _MAX_SAME_HASH = 64
@@ -85,6 +84,7 @@ def shallow(encode: Callable[[Any], bytes]) -> Callable[[Any], bytes]:
     """Wrap a msgpack encoder so that it raises `ValueError` for values too deeply nested for some readers."""
 
     def encode_shallow(value: object) -> bytes:
+        check_shape(value)
         data = encode(value)
         check_depth(data)
         return data
@@ -94,8 +94,8 @@ def shallow(encode: Callable[[Any], bytes]) -> Callable[[Any], bytes]:
 
 def check_depth(data: bytes) -> None:
     """Raise `msgspec.DecodeError` if msgpack data is nested more deeply than the application may store it."""
-    if len(data) > _MAX_OWN_DEPTH and len(data.translate(None, _SCALAR_BYTES)) > _MAX_OWN_DEPTH:
-        _containers(_untyped_msgpack(data), _MAX_OWN_DEPTH)
+    if len(data) > MAX_OWN_DEPTH and len(data.translate(None, _SCALAR_BYTES)) > MAX_OWN_DEPTH:
+        _containers(_untyped_msgpack(data), MAX_OWN_DEPTH)
 
 
 def _untyped_msgpack(data: bytes) -> object:

@@ -1,5 +1,6 @@
 """The calls that the body of a workflow can wait for. A call only describes work; the run executes it."""
 
+import sys
 from collections.abc import Callable, Coroutine
 from copy import deepcopy
 from typing import Any, Protocol
@@ -7,6 +8,7 @@ from typing import Any, Protocol
 import msgspec
 
 from ..codec import UNENCODABLE, Codec, canonical_digest, is_immutable
+from ..codec.shapes import check_shape
 from ..effects import SelfRecording
 from ..effects.retry import Retry
 from ..errors import InvalidArgument, Outcome
@@ -124,6 +126,16 @@ class WaitCall(msgspec.Struct, frozen=True, eq=False):
 
 type Recorded = StepCall | SleepCall | WaitCall | UndoCall
 """Any call that ends with a record in the journal."""
+
+
+def check_digestible(what: str, arguments: object) -> None:
+    """Raise `InvalidArgument` for arguments whose digest would take for ever."""
+    try:
+        check_shape(arguments, sys.getrecursionlimit())  # They are not stored, so they may be deeper.
+    except ValueError as error:
+        raise InvalidArgument(
+            f"an argument of {what} cannot be compared when the body is replayed: {error}"
+        ) from error
 
 
 def digest(what: str, arguments: object) -> bytes:
