@@ -154,9 +154,9 @@ async def test_a_refusal_names_the_command_that_helps(cluster: Cluster) -> None:
 
 
 @on_cluster(app, needs_virtual_time=True)
-async def test_a_running_run_shows_why_its_step_waits(cluster: Cluster) -> None:
+async def test_a_run_shows_why_its_step_waits(cluster: Cluster) -> None:
     shown = await start_and_show(cluster, "backing_off")
-    assert shown.status == "running"
+    assert shown.status == "waiting"
     assert "attempt 2" in shown.story
     assert "SMTP_HOST" in shown.story
     assert [each.action for each in shown.choices] == ["retry", "cancel"]

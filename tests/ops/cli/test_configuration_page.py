@@ -90,7 +90,7 @@ def test_each_setting_can_be_given_in_each_place(tmp_path: Path) -> None:
         "tls_members": "m", "data_loss": "accept",
         "listen": "127.0.0.1:1", "http": "[::1]:2", "data": "d", "cluster_key": "k" * 16, "http_token": "t",
         "lease_s": 7.0, "gossip_s": 0.25, "drain_s": 8.0, "keep_runs_s": 7200.0,
-        "queues": "default", "threads": 3, "processes": 2,
+        "queues": "default", "threads": 3, "processes": 2, "history_records": 100, "history_mb": 2,
         "zone": "east", "advertise": "host", "shutdown_delay_s": 1.0,
         "log_level": "info",
         "log_format": "json",
