@@ -223,20 +223,20 @@ class Cluster:
         timeout_s = in_seconds(timeout_s)
         until = self._clock.monotonic() + timeout_s
         quiet = 0
+        has_skipped = False
         while quiet < 2:  # Require two idle checks, because work may move between blocks during a check.
             left: list[str] = []
             for cluster in self._by_app.values():
                 if cluster.nodes:
                     with self.on(cluster.nodes[0]):
                         left += await cluster._unfinished(Block)
-            if left and self._clock.monotonic() > until:
-                lines = [f"after {timeout_s:g} s, there is still work: {', '.join(left)}"]
+            if (left or has_skipped) and self._clock.monotonic() > until:
+                lines = [f"after {timeout_s:g} s, there is still work: {', '.join(left) or 'a failing step'}"]
                 for sentences in await self._in_each_app(describe_open_runs):
                     lines += sentences
                 raise DeadlineExceeded("\n  ".join(lines))
-            if left:
-                await self._in_each_app(skip_backoffs)
-            quiet = 0 if left else quiet + 1
+            has_skipped = any(await self._in_each_app(skip_backoffs))
+            quiet = 0 if left or has_skipped else quiet + 1
             await asyncio.sleep(_POLL_S)
 
     async def _in_each_app[E](self, function: Callable[[Runtime], Awaitable[E]]) -> list[E]:

@@ -9,26 +9,33 @@ from coterie._core.runs.client import Runs
 from coterie._core.runs.delays import end_backoffs
 from coterie._core.runs.filters import Filter
 from coterie._core.runs.search import find_runs
-from coterie._core.runs.state import Status, StoredRun
+from coterie._core.runs.state import FOREVER_S, Status, StoredRun
 from coterie._ops.admin.run_details import show_run
 
 _MAX_SKIPPED = 1000
 _MAX_DESCRIBED = 10
 
 
-async def skip_backoffs(runtime: Runtime) -> None:
-    """Let the tasks and steps that wait out a backoff make their next attempt now."""
+async def skip_backoffs(runtime: Runtime) -> bool:
+    """Let the tasks and steps in a backoff make their next attempt now. Return whether there were any."""
     runs = runtime.bindings.get(Runs)
     if runs is None:
-        return
+        return False
+    has_skipped = False
 
     wanted = Filter(statuses=(Status.RETRYING, Status.RUNNING, Status.WAITING))
-    for run in await find_runs(runs, wanted, limit=_MAX_SKIPPED):
+    never = runs.clock.time() + FOREVER_S / 2
+
+    def may_back_off(run: RunRecord) -> bool:
+        return run.status is not Status.WAITING or 0 < run.wait.due_at < never
+
+    for run in await find_runs(runs, wanted, limit=_MAX_SKIPPED, may=may_back_off):
         with suppress(Conflict, NotFound):
-            await _skip_backoffs_of(runs, await runs.find(run.path))
+            has_skipped |= await _skip_backoffs_of(runs, await runs.find(run.path))
+    return has_skipped
 
 
-async def _skip_backoffs_of(runs: Runs, stored: StoredRun) -> None:
+async def _skip_backoffs_of(runs: Runs, stored: StoredRun) -> bool:
     """Unlike `retry`, this leaves a run that has failed meanwhile."""
     run, now = stored.run, runs.clock.time()
     if run.status is Status.RETRYING:
@@ -36,9 +43,10 @@ async def _skip_backoffs_of(runs: Runs, stored: StoredRun) -> None:
     elif await end_backoffs(runs, stored) and run.status is Status.WAITING:
         queued = transitions.wake(run, at=now)
     else:
-        return
+        return False
     await runs.replace(stored, queued)
     runs.hints.announce(queued)
+    return True
 
 
 async def describe_open_runs(runtime: Runtime) -> list[str]:

@@ -180,6 +180,48 @@ async def test_a_long_backoff_is_shown_kept_and_ended_by_a_retry(retry_after_s: 
 
 def test_a_test_cluster_skips_a_long_backoff() -> None:
     with Cluster(app).sync as cluster:
-        insist.sync.start()
+        run = insist.sync.start()
+        while run.status().status != "waiting":
+            time.sleep(0.01)
         cluster.run_until_idle()
     assert len(calls) == 3
+
+
+@app.workflow
+async def clean_up() -> None:
+    try:
+        await receive(go)
+    finally:
+        await gather(step(fail, retry=HOURLY), step(nap, 15.0), step(nap, 30.0))
+
+
+@virtual
+async def test_a_wake_of_a_cancelled_run_uses_no_attempt() -> None:
+    async with FaultyCluster(app):
+        run = await clean_up.start()
+        await has_left(run)
+        await run.cancel()
+        await asyncio.sleep(60)
+    assert calls == ["fail"]
+
+
+@app.task
+async def toggle(*, is_on: bool) -> None:
+    calls.append(f"toggle {is_on}")
+
+
+@app.workflow
+async def toggle_and_wait() -> None:
+    await step(toggle, is_on=True, undo=toggle)
+    await receive(go)
+
+
+@virtual
+async def test_a_task_can_undo_itself() -> None:
+    async with FaultyCluster(app):
+        run = await toggle_and_wait.start()
+        await has_left(run)
+        await run.cancel()
+        with pytest.raises(Cancelled):
+            await run.result()
+    assert len(calls) == 2

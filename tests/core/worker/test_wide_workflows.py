@@ -13,7 +13,7 @@ from virtual import FaultyCluster, virtual
 from coterie import App, CoterieError, Retry, gather, receive, sleep, step
 from coterie._core.runs import payloads, writer
 from coterie._ops.doctor.doctor import doctor
-from coterie.errors import Parked, RemoteError
+from coterie.errors import Cancelled, Parked, RemoteError
 
 app = App("wide")
 go = app.signal("go", int)
@@ -110,6 +110,24 @@ async def test_a_full_history_parks_its_run_until_the_setting_is_raised(setting,
         await run.retry()
         assert await run.result() == 30
     assert calls == Counter(range(30))
+
+
+@app.workflow
+async def too_wide() -> None:
+    await gather(step(fetch, number, undo=fetch) for number in range(30))
+
+
+@virtual
+async def test_the_steps_that_a_full_history_has_refused_are_not_undone() -> None:
+    async with FaultyCluster(app) as cluster:
+        await cluster._start(replace((await cluster.stop(0)).config, history_records=20))
+        run = await too_wide.start()
+        with pytest.raises(Parked):
+            await run.result()
+        await run.cancel()
+        with pytest.raises(Cancelled):
+            await run.result()
+    assert not calls
 
 
 class Table:

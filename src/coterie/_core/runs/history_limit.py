@@ -35,14 +35,20 @@ class HistoryLimit:
         self._config = writer.runs.runtime.config
         self._has_warned = False
 
+    def share_of(self, calls: int, size: int) -> float:
+        """Return how much of the limit that many calls take, with results of `size` bytes."""
+        if not self._writer.run.request.has_history_limit:
+            return 0.0
+        return max(calls / self._config.history_records, size / (self._config.history_mb << 20))
+
     async def admit(self, calls: int, size: int) -> None:
         """Raise `MustPark` unless the history has room for that many calls, and results of `size` bytes."""
         config = self._config
-        records = calls / config.history_records
-        share = max(records, size / (config.history_mb << 20))
+        share = self.share_of(calls, size)
         if share > 1:
-            limit = f"{config.history_records:,} records" if records > 1 else f"{config.history_mb:,} MiB"
-            setting = "history_records" if records > 1 else "history_mb"
+            setting, limit = "history_mb", f"{config.history_mb:,} MiB"
+            if calls > config.history_records:
+                setting, limit = "history_records", f"{config.history_records:,} records"
             raise MustPark(
                 f"the history has reached its limit of {limit}. Raise the setting {setting} and retry the "
                 "run, and let the workflow call continue_as_new earlier"

@@ -83,7 +83,10 @@ class Backoffs:
             self._writer.journal.keys.difference_update(keys)
 
     def end_all(self) -> None:
-        """End the backoffs of all steps."""
+        """End the backoffs of all steps, and those that earlier owners have begun."""
+        for entries in self._earlier.values():
+            for key, each in entries.items():
+                entries[key] = each._replace(delay=each.delay._replace(is_backoff=False))
         for sleeping in self._waiting:
             sleeping.cancel()
 

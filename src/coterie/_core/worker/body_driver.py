@@ -17,6 +17,8 @@ from ..replay.replayer import Replayer
 from ..runs.exceptions import MustPark, RunSuspended
 from ..runs.journal import CANCEL, read_detail
 
+_TOGETHER_S = 1.0
+"""Timers this close fire together. After an outage, a later one gives the steps in between their chance."""
 _MAX_DELIVERIES = 1000
 """How many records the body receives before the other tasks of the node get a turn."""
 
@@ -270,11 +272,11 @@ class BodyDriver:
         A replay does the same. The calls that these records lead to then share their commits.
         """
         while not self.is_halted:
-            position = self.order.next
+            deadline = self._timers.deadlines.get(self.order.next)
             record = self._deliver_if_finished(replayer)
             if record is not None:
-                fired_at = read_detail(record.detail).at if position == self._served_timer else 0.0
-                self._deliver_ready(replayer, fired_at)
+                due_by = deadline and min(deadline + _TOGETHER_S, read_detail(record.detail).at)
+                self._deliver_ready(replayer, due_by)
                 return
             await self.order.changed()
         raise await self._halt()
@@ -289,8 +291,8 @@ class BodyDriver:
         self.deliver(replayer, position, task.result())
         return task.result()
 
-    def _deliver_ready(self, replayer: Replayer, fired_at: float) -> None:
-        """Deliver the steps that have finished, and the timers that were due when one has `fired_at`."""
+    def _deliver_ready(self, replayer: Replayer, due_by: float | None) -> None:
+        """Deliver the steps that have finished, and after a timer those that are `due_by` that time."""
         body = replayer.body
         for _ in range(_MAX_DELIVERIES):
             if body.ended is not None or body.programming_error is not None:
@@ -298,7 +300,7 @@ class BodyDriver:
             if isinstance(body.open.get(self.order.next), StepCall):
                 if self._deliver_if_finished(replayer) is None:
                     return
-            elif not fired_at or self.order.next or not self._fire_if_due(replayer, fired_at):
+            elif not due_by or self.order.next or not self._fire_if_due(replayer, due_by):
                 return
 
     def _fire_if_due(self, replayer: Replayer, now: float) -> bool:

@@ -80,6 +80,15 @@ class ChildStep(StepKind):
             raise attach_original(failure, parent.runs.payload_hook.decode(cause.preserved))
         raise failure
 
+    def as_undo_of(self, step: StepKind, step_id: str) -> ChildStep:
+        """Return this kind for an undo. If the step has run the same task, the undo needs another id."""
+        template = self._template
+        if not isinstance(step, ChildStep) or step._template.options.id or template.options.id:
+            return self
+        if step._template.workflow.base != template.workflow.base:
+            return self
+        return ChildStep(replace(template, options=replace(template.options, id=f"{step_id}-undo")))
+
     def _awaited(self, step: RunningStep, path: str) -> AwaitedChild:
         runs = step.run.writer.runs
         queue = self._template.options.queue

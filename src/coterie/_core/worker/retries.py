@@ -106,11 +106,11 @@ async def back_off(step: _Retried, execution: Execution, verdict: Again, pause: 
 
 async def _back_off_in_workflow(step: _Retried, execution: Execution, verdict: Again, pause: _Pause) -> None:
     owned, position = step.owned, step.call.position
-    run, runtime = owned.writer.run, owned.runs.runtime
+    runtime = owned.runs.runtime
     delay, seconds = _delay_of(step.name, verdict), verdict.pause_s
     if verdict.error is None and not step.undoes:  # An earlier owner has begun this backoff.
         earlier = owned.backoffs.earlier(position)
-        if run.is_being_undone or (earlier is not None and not earlier.delay.is_backoff):
+        if earlier is not None and not earlier.delay.is_backoff:
             return
         if earlier is not None:
             delay = earlier.delay

@@ -161,6 +161,12 @@ def _traceback(inspected: Inspection) -> str | None:
     return next((redact(each) for each in candidates if each), None)
 
 
+def _whereabouts(run: RunRecord) -> str:
+    if run.status is Status.RUNNING:
+        return f"is running on {run.ownership.node}"
+    return f"sleeps until {moment(run.wait.wake_at)}"
+
+
 def _story(inspected: Inspection, summary: RunSummary, now: float) -> str:
     """Return a sentence about a run's state."""
     run, _, replayed, steps, _ = inspected
@@ -179,8 +185,7 @@ def _story(inspected: Inspection, summary: RunSummary, now: float) -> str:
         undone = ", and its steps were undone" if any(each.state == "undone" for each in steps) else ""
         return f"{ended}{undone}: {note}"
     if delay is not None:
-        place = f"is running on {run.ownership.node}" if run.status is Status.RUNNING else "is on no node"
-        state = note or place
+        state = note or _whereabouts(run)
         return f"{state}. It waits at attempt {delay.attempt}, because {redact(delay.reason)}"
     if note:
         return note
