@@ -9,7 +9,7 @@ from coterie._core.runs.client import Runs
 from coterie._core.runs.delays import end_backoffs
 from coterie._core.runs.filters import Filter
 from coterie._core.runs.search import find_runs
-from coterie._core.runs.state import FOREVER_S, Status, StoredRun
+from coterie._core.runs.state import FOREVER_S, RunRecord, Status, StoredRun
 from coterie._ops.admin.run_details import show_run
 
 _MAX_SKIPPED = 1000
