@@ -31,7 +31,7 @@ def _is_plainly_bounded(value: object, max_depth: int) -> bool:
     objects = items = 0
     while pending:
         each, depth = pending.pop()
-        parts = _reader_of(type(each))(each)
+        parts = _parts_of(each)
         objects += 1
         items += len(parts)
         if depth > max_depth or objects > _QUICK_OBJECTS or items > _QUICK_ITEMS:
@@ -50,7 +50,7 @@ def _check_with_sharing(value: object, max_depth: int) -> None:
         below: dict[int, tuple[object, int]] = {}
         for key, (each, times) in level.items():
             if key not in known:
-                parts = _reader_of(type(each))(each)
+                parts = _parts_of(each)
                 known[key] = each, len(parts), [part for part in parts if type(part) not in _SCALARS]
                 copies -= len(parts)
             _, size, inner = known[key]
@@ -66,6 +66,11 @@ def _check_with_sharing(value: object, max_depth: int) -> None:
             return
         level = below
     raise ValueError(f"the value contains itself, or is nested too deeply; the limit is {max_depth} levels")
+
+
+def _parts_of(value: Any) -> Collection[object]:
+    cls: type = type(value)
+    return _reader_of(cls)(value)
 
 
 @lru_cache(maxsize=1024)
