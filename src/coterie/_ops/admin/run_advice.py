@@ -21,7 +21,7 @@ from coterie._core.telemetry.logs import redact
 
 from .registry import query
 from .runs import FilterOptions, filter_in, runs_of
-from .timeline import Inspection, inspect_run
+from .timeline import Inspection, TimelineStep, inspect_run
 
 
 class RunAction(msgspec.Struct, frozen=True):
@@ -169,6 +169,11 @@ def _retry_point(inspected: Inspection) -> str:
     return ""
 
 
+def _may_be_given_up(step: TimelineStep) -> bool:
+    waits_here = step.state == "waits" and bool(step.child or step.failed_attempts) and not step.remote_run
+    return (waits_here or step.state in {"in progress", "next"}) and not step.step.startswith("undo ")
+
+
 async def _ways_out(runs: Runs, inspected: Inspection) -> list[RunAction]:
     """Return the actions that end an open run. If the first may not get through, `terminate` follows."""
     run = inspected.run
@@ -194,8 +199,7 @@ async def _ways_out(runs: Runs, inspected: Inspection) -> list[RunAction]:
         ]
     if not run.is_being_undone:
         return [RunAction("cancel", then if undo else "end it; there is nothing to undo")]
-    open_steps = [each.step for each in inspected.steps if each.state in {"in progress", "next"}]
-    open_steps = [name for name in open_steps if not name.startswith("undo ")]
+    open_steps = [each.step for each in inspected.steps if _may_be_given_up(each)]
     if has_body and open_steps:
         effect = f"if {', '.join(open_steps)} cannot finish, give it up, and {then}"
         return [RunAction("cancel", effect, option="interrupt"), terminate]
