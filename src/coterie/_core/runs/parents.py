@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from ..cluster.members import Announcement
+from ..cluster.members import Announcement, Member
 from ..effects import read_record
 from ..errors import Conflict, NotFound
 from ..maps.batches import read_many
@@ -71,9 +71,14 @@ class Waking(NamedTuple):
 # The parent's side.
 
 
+def wakes_parents(node: Member) -> bool:
+    """Return whether a node wakes the parent of every child that it ends."""
+    return not node.workflows or WAKES_PARENTS.of(node)
+
+
 def do_all_nodes_wake_parents(runs: Runs) -> bool:
     """Return whether no node of an older release can end a child."""
-    return all(WAKES_PARENTS.of(node) for node in runs.nodes if node.workflows)
+    return all(map(wakes_parents, runs.nodes))
 
 
 async def may_leave(runs: Runs, children: Collection[AwaitedChild]) -> bool:
