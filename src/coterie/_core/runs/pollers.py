@@ -1,4 +1,4 @@
-"""Paces the callers that poll for the end of a run. No I/O."""
+"""Paces the callers that poll for the end of a run."""
 
 import asyncio
 import math
