@@ -4,6 +4,7 @@ import asyncio
 from contextlib import ExitStack
 from typing import NamedTuple
 
+import psutil
 import psycopg
 from lab import servers as lab
 
@@ -35,6 +36,12 @@ class Postgres:
         self.server = start_server(lab.start("postgres", network=network, settings=_SETTINGS), runner, stack)
         self.sql = stack.enter_context(psycopg.connect(self.server.url, autocommit=True))
         self.sql.execute("CREATE EXTENSION pg_stat_statements")
+        self.pid: int = psutil.Process(int(self.number("SELECT pg_backend_pid()"))).ppid()
+
+    def number(self, query: str) -> float:
+        """Return the only value of a query."""
+        [(value,)] = self.sql.execute(query.encode())
+        return float(value)
 
     def counts(self) -> Counts:
         """Return the totals, in which this query itself is not counted."""

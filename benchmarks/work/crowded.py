@@ -22,6 +22,7 @@ from contextlib import ExitStack
 from dataclasses import replace
 from urllib.request import urlopen
 
+import psycopg
 from psycopg.sql import SQL, Identifier
 
 from .._harness import Goal, Row, Sample, Verdict, compare, figure, main
@@ -60,12 +61,12 @@ def new_cell(runner: asyncio.Runner, stack: ExitStack, name: str | None = None) 
     return Cell(postgres.server.url, postgres.sql, stack, name)
 
 
-def copy_runs(cell: Cell, status: str, numbers: range, keys: int = 1) -> None:
+def copy_runs(sql: psycopg.Connection, status: str, numbers: range, keys: int = 1) -> None:
     """Copy each real run that has `status` once for each number, and spread the copies over `keys`."""
-    columns = {column.name for column in cell.sql.execute("TABLE coterie.run_rows LIMIT 0").description or ()}
+    columns = {column.name for column in sql.execute("TABLE coterie.run_rows LIMIT 0").description or ()}
     unchanged = SQL(", ").join(map(Identifier, columns - {"id", "key", "queue_key", "record", "sort_at"}))
     parameters = {"status": status, "key": _KEY, "first": numbers[0], "last": numbers[-1], "keys": keys}
-    copied = cell.sql.execute(_COPY.format(unchanged=unchanged), parameters)
+    copied = sql.execute(_COPY.format(unchanged=unchanged), parameters)
     assert copied.rowcount >= len(numbers)
 
 
@@ -116,9 +117,9 @@ def fill_keys(cell: Cell, keys: int) -> None:
     cell.wait_for("campaign", "waiting", 1)
     cell.stop_nodes()
     cell.start(campaign)
-    copy_runs(cell, "waiting", range(keys), keys)
-    copy_runs(cell, "queued", range(keys), keys)
-    copy_runs(cell, "queued", range(keys, keys + 100 * 200), 100)
+    copy_runs(cell.sql, "waiting", range(keys), keys)
+    copy_runs(cell.sql, "queued", range(keys), keys)
+    copy_runs(cell.sql, "queued", range(keys, keys + 100 * 200), 100)
     cell.sql.execute("VACUUM ANALYZE coterie.run_rows")
 
 
@@ -194,7 +195,7 @@ def queued_runs(cell: Cell, count: int, timeout_s: float) -> list[Row]:
     nodes = cell.grow(3, "--queues=default", http="127.0.0.1:0")
     for queue in cell.shop.backlogs:
         cell.start(cell.shop.job.options(queue=queue))
-    copy_runs(cell, "queued", range(1, count // len(cell.shop.backlogs)))
+    copy_runs(cell.sql, "queued", range(1, count // len(cell.shop.backlogs)))
     cell.sql.execute("VACUUM ANALYZE coterie.run_rows")
     rows = [figure("queued runs", "runs", [cell.count("job", "queued")])]
     rows += metrics(cell, nodes)

@@ -28,7 +28,7 @@ from kombu.utils.imports import symbol_by_name
 from msgspec.structs import replace
 
 from coterie._core.runs.causes import clipped
-from coterie._core.sql.once import ONCE, Body, Once
+from coterie._core.sql.once import Body, Once, current_once
 from coterie._core.sql.steps import SqlStep
 from coterie._core.system.clock import SystemClock
 from coterie._core.telemetry.logs import EXTERNAL_RUN, redact
@@ -125,7 +125,7 @@ def as_origin(task: Any, ticket: Ticket, headers: Mapping[str, Any]) -> Generato
     The caller must have entered `committing_once`.
     """
     origin = Origin(ticket.key, headers)
-    once = cast("Once", ONCE.get())
+    once = cast("Once", current_once())
     once.is_first_attempt = not (headers.get("retries") or headers["delivery_info"].get("redelivered"))
     transaction = transaction_of(task)
     if transaction is not None:

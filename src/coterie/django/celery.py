@@ -5,7 +5,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
 from functools import cache, partial
-from typing import Any
+from typing import Any, cast
 
 from celery import signals
 from celery._state import _get_active_apps
@@ -22,8 +22,18 @@ from coterie.celery.options import is_coterie_url
 from coterie.celery.worker import WorkerBroker
 from coterie.errors import InvalidArgument, InvalidConfiguration, Unavailable
 
-from .connections import close_with_thread, discard, in_test_case, in_transaction, is_testing
+from .connections import (
+    close_with_thread,
+    discard,
+    in_any_transaction,
+    in_test_case,
+    in_transaction,
+    is_testing,
+)
+from .framework import django_of
+from .joining import with_open_transaction
 from .project import app, db
+from .tables import DjangoTables
 
 
 class _Uncommitted(threading.local):
@@ -53,11 +63,12 @@ class _DjangoWorker(WorkerBroker):
         if not getattr(task, "coterie_transactional", True) and not is_testing():
             super().send(message)
             return
-        connection = connections[db.name]
+        joined = cast("DjangoTables", with_open_transaction(django_of(app).databases))
+        connection = connections[joined.name]
         if threading.current_thread() is not threading.main_thread():
             close_with_thread(connection)
         if in_transaction(connection):
-            self._insert(message)
+            self._insert(joined, message)
             if connection.in_atomic_block:
                 _uncommitted.ids.append(message.task_id)
                 if not in_test_case(connection):
@@ -82,15 +93,15 @@ class _DjangoWorker(WorkerBroker):
     def _commit(self, message: CeleryMessage, *, is_repeated: bool) -> None:
         with raising_unavailable(partial(discard, connections[db.name])), ExitStack() as stack:
             # `db.start` would refuse to ignore the open transaction of another database.
-            if any(in_transaction(each) for each in connections.all(initialized_only=True)):
+            if in_any_transaction():
                 stack.enter_context(transaction.atomic(db.name))
-            self._insert(message, is_repeated=is_repeated)
+            self._insert(db, message, is_repeated=is_repeated)
 
-    def _insert(self, message: CeleryMessage, *, is_repeated: bool = False) -> None:
+    def _insert(self, into: DjangoTables, message: CeleryMessage, *, is_repeated: bool = False) -> None:
         if message.has_new_run_id and not is_repeated:
-            db._start_with_new_id(None, self.starter(message), message)
+            into._start_with_new_id(None, self.starter(message), message)
         else:
-            db.start(self.starter(message), message)
+            into.start(self.starter(message), message)
 
     def call_on_sender_thread[R](self, work: Callable[[], R]) -> R:
         close_old_connections()  # As Django does around a request.
@@ -170,7 +181,7 @@ class _GroupResult(GroupResult):  # type: ignore[misc]
 
 
 def _check_committed(result: object) -> None:
-    is_open = _uncommitted.ids and in_transaction(connections[db.name])
+    is_open = _uncommitted.ids and in_any_transaction()
     if is_open and not set(_awaited_task_ids(result)).isdisjoint(_uncommitted.ids):
         raise InvalidArgument(
             "this task begins only when the open transaction commits, so waiting for it would never end",

@@ -42,7 +42,7 @@ def joining(app: App, databases: dict[str, Database], method: object) -> Callabl
     """Return the function that does the work of `method` in the open transaction, or None."""
     if not inspect.ismethod(method) or not databases or not in_any_transaction():
         return None
-    db = _with_open_transaction(databases)
+    db = with_open_transaction(databases)
     match method.__self__, method.__name__:
         case (Workflow() | Starter()) as starter, "start":
             return partial(_start, db, starter)
@@ -66,7 +66,7 @@ def joining(app: App, databases: dict[str, Database], method: object) -> Callabl
             return None if staged_form is None else partial(_add, db, staged_form)
 
 
-def _with_open_transaction(databases: dict[str, Database]) -> Database:
+def with_open_transaction[D: Database](databases: dict[str, D]) -> D:
     """Return a database with an open transaction, preferably `default`. Any other one refuses the work."""
     aliases = sorted(databases, key=lambda alias: alias != DEFAULT_DB_ALIAS)
     are_open = (alias for alias in aliases if alias in connections and in_transaction(connections[alias]))

@@ -64,6 +64,20 @@ with transaction.atomic("archive"):
         transaction.set_rollback(True)
     transaction.set_rollback(True, "archive")
 """
+SEND_IN_A_DECLARED_DATABASE = """
+from django.core.management import call_command
+from django.db import connections, transaction
+from coterie.django import DjangoTables, app
+from library.tasks import shelve
+
+DjangoTables(app, using="archive")
+call_command("migrate", database="archive", verbosity=0)
+for is_rolled_back in (True, False):
+    with transaction.atomic("archive"):
+        shelve.delay("archived")
+        transaction.set_rollback(is_rolled_back, "archive")
+assert connections["archive"].cursor().execute("SELECT count(*) FROM coterie_outbox").fetchone() == (1,)
+"""
 SEND_UNDER_GEVENT = """
 from gevent import monkey
 monkey.patch_all()
@@ -229,9 +243,14 @@ def test_a_generated_id_is_deduplicated_if_its_sender_runs_again(site: PostgresS
 
 
 @pytest.mark.nightly
-def test_only_the_default_database_takes_back_only_a_transactional_task(site: PostgresSite) -> None:
+def test_only_a_declared_database_takes_back_only_a_transactional_task(site: PostgresSite) -> None:
     site.manage("shell", "-c", SEND_AND_ROLL_BACK)
     assert site.work_until_idle() == ["other database 1", "regardless 1"]
+
+
+def test_a_task_joins_the_transaction_of_another_declared_database(site: PostgresSite) -> None:
+    site.manage("shell", "-c", SEND_IN_A_DECLARED_DATABASE)
+    assert site.work_until_idle() == []
 
 
 @pytest.mark.nightly

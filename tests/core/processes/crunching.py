@@ -1,6 +1,7 @@
 """Tasks that run in worker processes."""
 
 import ctypes
+import logging
 import os
 import signal
 import subprocess
@@ -10,6 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from coterie import App, Retry, step_key
+from coterie._core.telemetry.log_output import LogFormatter
 
 app = App("crunching")
 stock = app.map("stock", int)
@@ -93,13 +95,28 @@ def filler(size: int) -> bytes:
     return bytes(size)
 
 
-@app.task(process=True, retry=ONCE, timeout_s=5)
 def noted(file: str) -> None:
     """Add the key of this call to a file."""
     with Path(file).open("a") as keys:
         print(step_key(), file=keys)
     if file.endswith("hang"):
         time.sleep(100)
+    if file.endswith("crash"):
+        os._exit(1)
+
+
+note_once = app.task(name="note_once", process=True, retry=ONCE, timeout_s=5)(noted)
+note_twice = app.task(name="note_twice", process=True, retry=Retry(attempts=2, base_s=0.01))(noted)
+
+
+@app.task(process=True, retry=ONCE)
+def log_an_error(token: str) -> str:
+    """Return the line that is logged for an error which quotes the argument."""
+    try:
+        raise OSError(f"cannot use {token}")
+    except OSError:
+        record = logging.getLogger("own").makeRecord("own", logging.ERROR, "", 0, "oops", (), sys.exc_info())
+        return LogFormatter().format(record)
 
 
 @app.task(process=True, retry=Retry(attempts=2, never=(KeyError,)))

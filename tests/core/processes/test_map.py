@@ -4,7 +4,7 @@ import operator
 from pathlib import Path
 
 import pytest
-from crunching import app, fail, filler, misbehave, noted, square
+from crunching import app, fail, filler, log_an_error, misbehave, note_once, note_twice, square
 
 from coterie import Workflow
 from coterie._core.tasks import chunks
@@ -42,17 +42,35 @@ async def test_the_call_in_a_slice_counts_as_an_attempt(tmp_path: Path) -> None:
     assert [len(file.read_text().split()) for file in files] == [1, 1, 1, 2, 1]
 
 
-async def test_an_input_keeps_its_key_and_one_that_hangs_times_out(tmp_path: Path) -> None:
-    files = [tmp_path / name for name in ("first", "hang", "last")]
+async def test_a_single_attempt_is_not_repeated_when_a_worker_dies_or_hangs(tmp_path: Path) -> None:
+    files = [tmp_path / name for name in ("first", "crash", "next", "hang", "last")]
     async with Cluster(app, nodes=1, processes=1, lease_s=20):
         await square(0)  # So that no timeout includes the start of the workers.
-        first, hung, last = [each async for each in (await noted.map([*map(str, files)], chunk=3)).results()]
+        found = [each async for each in (await note_once.map([*map(str, files)], chunk=5)).results()]
+    assert found[::2] == [None] * 3
+    assert "exited with code 1" in str(found[1])
+    assert "took longer than" in str(found[3])
+    assert [len(file.read_text().split()) for file in files] == [1] * 5
+
+
+async def test_an_input_keeps_its_key_when_its_slice_runs_again(tmp_path: Path) -> None:
+    files = [tmp_path / name for name in ("first", "crash", "last")]
+    async with Cluster(app, nodes=1, processes=1, lease_s=20):
+        first, _, last = [
+            each async for each in (await note_twice.map([*map(str, files)], chunk=3)).results()
+        ]
     assert first is last is None
-    assert "took longer than" in str(hung)
     keys = [file.read_text().split() for file in files]
-    assert [len(each) for each in keys] == [2, 2, 1], "those of the slice that has hung ran again"
+    assert [len(each) for each in keys] == [2, 3, 1]
     assert [len(set(each)) for each in keys] == [1, 1, 1]
     assert len({each[0] for each in keys}) == 3
+
+
+async def test_an_error_that_a_worker_logs_shows_no_secret() -> None:
+    async with Cluster(app, nodes=1, processes=1, lease_s=20):
+        lines = [await log_an_error("4f9a1c77")]
+        lines += [each async for each in (await log_an_error.map(["e2b84f9a"])).results()]
+    assert all(line.endswith("cannot use (secret)") for line in lines)
 
 
 @pytest.mark.parametrize("workers", [0, 2])

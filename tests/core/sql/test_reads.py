@@ -79,6 +79,12 @@ def add_after_statements_that_only_look_like_commands(session: Session, what: st
     return what
 
 
+def add_after_an_update_of_many_without_rows(session: Session, what: str) -> str:
+    session.execute(sa.text("UPDATE sales SET what = :what WHERE 1 = 0"), [{"what": what}] * 2)
+    session.connection().connection.cursor().execute(f"INSERT INTO sales VALUES ('{what}')")
+    return what
+
+
 BLOCKING = (
     "sqlite+pysqlite",
     pytest.param("postgresql+psycopg", marks=pytest.mark.servers("postgres")),
@@ -92,6 +98,7 @@ WRITES = (
     add_with_a_raw_cursor,
     add_with_a_raw_cursor_in_a_listener,
     add_in_a_query,
+    add_after_an_update_of_many_without_rows,
     add_after_statements_that_only_look_like_commands,
 )
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from core.node.postbox import Postbox
@@ -9,6 +10,7 @@ from core.sql.own_shop import QUICK, Shop, sell
 from sqlalchemy.orm import Session
 
 from coterie import receive
+from coterie._core.sql.once import committing_once
 from coterie.errors import InvalidArgument
 
 SQLITE = pytest.mark.parametrize("urls", ["sqlite+pysqlite"], indirect=True)
@@ -131,3 +133,23 @@ async def test_a_thread_belongs_to_its_attempt_for_as_long_as_that_goes_on(urls)
         await asyncio.to_thread(server.join)
         await cluster.run_until_idle()
     assert shop.sales == ["inner", "later", "later mail", "mail", "outer"]
+
+
+@SQLITE
+def test_the_threads_of_code_without_a_journal_commit_once_while_it_goes_on(urls) -> None:
+    shop = Shop(urls)
+    sale = shop.transaction(sell)
+    with ThreadPoolExecutor(1) as pool:
+        for _ in range(2):
+            has_ended = threading.Event()
+            with committing_once("key", "task/1"):
+                pool.submit(sale, "pool").result()
+                thread = threading.Thread(target=sale, args=("thread",))
+                thread.start()
+                thread.join()
+                server = threading.Thread(target=lambda ended=has_ended: ended.wait(10) and sale("later"))
+                server.start()
+            has_ended.set()
+            server.join()
+    shop.engine.dispose()
+    assert shop.sales == ["later", "later", "pool", "thread"]

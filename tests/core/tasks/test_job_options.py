@@ -1,15 +1,20 @@
 """What job queues are expected to have: uniqueness, limits, renamed tasks, retention, and at most once."""
 
 import asyncio
+import sqlite3
+from contextlib import closing
+from pathlib import Path
 from typing import Any
 
 import pytest
 from virtual import FaultyCluster, deploy, entries, increment, until, virtual
 
-from coterie import App, Node, NodeConfig, Retry, Transaction
+from coterie import App, CoterieError, Node, NodeConfig, Retry, Transaction, step
 from coterie._core.runs.control import cancel
 from coterie._core.runs.watching import wait_until_settled
+from coterie._ops.data import copy_data
 from coterie.errors import InvalidArgument, InvalidConfiguration, KeyReused, NodeLost, NotFound, RemoteError
+from coterie.testing import Cluster
 
 DAY_S = 86400.0
 
@@ -351,3 +356,44 @@ async def test_a_run_that_an_undeclared_error_has_failed_outlasts_the_others(kee
     await node.close()
     longest = 188 if keep_runs_s is None else 7
     assert days == pytest.approx({"done": 7, "declined": 7, "broken": longest, "invalid": longest}, abs=1)
+
+
+@virtual
+async def test_a_child_expires_as_its_task_declares() -> None:
+    app = App("exports")
+    single = app.queue("single", concurrency=1)
+
+    @app.task(queue=single, expires=10)
+    async def export(seconds: float) -> None:
+        await asyncio.sleep(seconds)
+
+    @app.workflow
+    async def monthly() -> None:
+        await step(export, 0)
+
+    async with FaultyCluster(app):
+        await export.start(60)
+        with pytest.raises(CoterieError, match="expired before"):
+            await monthly()
+
+
+async def test_a_copy_keeps_a_failed_run_for_as_long_as_the_original(tmp_path: Path) -> None:
+    app = App("exports")
+    old, new = (f"sqlite:///{tmp_path}/{name}.db" for name in ("old", "new"))
+
+    @app.task(retry=Retry(attempts=1))
+    async def invert(number: int) -> float:
+        return 1 / number
+
+    async with Cluster(app, nodes=1, engine=old):
+        await invert.options(id="done").run(1)
+        with pytest.raises(RemoteError):
+            await invert.options(id="failed").run(0)
+    await copy_data(app, NodeConfig(engine=old), new)
+    with closing(sqlite3.connect(tmp_path / "new.db")) as file:
+        query = (
+            "SELECT ttl_s / 86400 FROM kv JOIN leases ON lease = id WHERE key LIKE '%/run/%/' ORDER BY key"
+        )
+        done_days, failed_days = (days for (days,) in file.execute(query))
+    assert 7 <= done_days < 14
+    assert failed_days >= 180

@@ -6,10 +6,10 @@ from contextlib import suppress
 from random import Random
 
 import pytest
+import servers
 from virtual import FaultyCluster, simulate, until, virtual
 
 from coterie import App, Retry, first, gather, receive, sleep, step
-from coterie._core.runs.parents import WAKES_PARENTS
 from coterie._ops.admin.run_details import show_run
 from coterie.errors import Cancelled, Parked
 from coterie.testing import Cluster, run_workflow
@@ -142,7 +142,7 @@ async def test_parents_return_when_a_node_joins_that_would_not_wake_them(monkeyp
     async with FaultyCluster(app) as cluster:
         run = await parent.start()
         await has_left(run)
-        monkeypatch.setattr(WAKES_PARENTS, "make", lambda *_, **__: None)
+        monkeypatch.setattr("coterie._core.cluster.membership.block.__version__", "0.5.0")
         await cluster.add()
         await asyncio.sleep(30)
         assert (await run.status()).status == "running"
@@ -225,3 +225,30 @@ async def test_a_task_can_undo_itself() -> None:
         with pytest.raises(Cancelled):
             await run.result()
     assert len(calls) == 2
+
+
+@virtual
+async def test_callers_poll_by_the_age_of_their_own_wait() -> None:
+    async with FaultyCluster(app, lease_s=30) as cluster, cluster.caller():
+        patient = [asyncio.ensure_future(nap(3600.0)) for _ in range(200)]
+        await asyncio.sleep(60)
+        began = time.monotonic()
+        await nap(0.05)
+        assert time.monotonic() - began < 0.1
+        for request in patient:
+            request.cancel()
+
+
+@pytest.mark.servers("postgres")
+async def test_a_claim_does_not_grow_with_the_queues_that_are_idle(monkeypatch) -> None:
+    many = App("many")
+    queues = [many.queue(f"customer{number}") for number in range(60)]
+    echo = many.task(work.function)
+    async with Cluster(many, nodes=1, engine=servers.postgres_url()) as cluster:
+        for queue in queues:
+            await echo.options(queue=queue).run(0)
+        table = cluster.nodes[0].runtime.ports.store_engine.run_table
+        sizes, claim = [], table.claim
+        monkeypatch.setattr(table, "claim", lambda each: sizes.append(len(each.queues)) or claim(each))
+        await echo.options(queue=queues[0]).run(0)
+    assert 0 < max(sizes) < 20

@@ -36,12 +36,17 @@ async def all_nodes_understand(runtime: Runtime, release: str) -> bool:
     else:  # This is a client, or a node whose watch has not delivered the members yet.
         entries = await read_all(runtime.ports.store, members_prefix(runtime.app.name))
         members = (decode_member(entry.value) for entry in entries)
-    return all(release_of(member.version) >= release_of(release) for member in members)
+    return all(understands(member, release) for member in members)
+
+
+def understands(member: Member, release: str) -> bool:
+    """Return whether a node runs `release` or a later one."""
+    return release_of(member.version) >= release_of(release)
 
 
 def is_too_old(member: Member) -> bool:
     """Return whether a node runs a release that cannot run beside this one."""
-    return release_of(member.version) < release_of(PREVIOUS_RELEASE)
+    return not understands(member, PREVIOUS_RELEASE)
 
 
 async def check_nodes(read: ReadEntries, app: str, report: Callable[[str], object]) -> None:

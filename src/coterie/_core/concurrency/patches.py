@@ -20,7 +20,15 @@ from weakref import WeakSet
 
 from .forks import block_signals, close_in_child, reset_signals_in_child, unblock_signals
 from .synchronous.presence import disconnect_all, forget_all
-from .threads import ProgramThreads, call_of_thread, executor_for, started_by_attempt, with_current_execution
+from .threads import (
+    ProgramThreads,
+    call_of_thread,
+    executor_for,
+    started_by_attempt,
+    unjournaled_attempt,
+    with_current_execution,
+    with_unjournaled_attempt,
+)
 
 _patched_loops: WeakSet[asyncio.AbstractEventLoop] = WeakSet()
 
@@ -35,11 +43,13 @@ def patch_thread_pool_submit() -> None:
         pool: ThreadPoolExecutor, fn: Callable[..., T], /, *args: object, **kwargs: object
     ) -> Future[T]:
         call = call_of_thread()
-        if call is None or call.execution is None:
+        threads = None if call is None or call.execution is None else call.bindings[ProgramThreads]
+        if threads is None and unjournaled_attempt() is None:
             return submit(pool, fn, *args, **kwargs)
 
-        job = with_current_execution(partial(fn, *args, **kwargs))
-        return call.bindings[ProgramThreads].track(Context().run(submit, pool, job))
+        job = with_unjournaled_attempt(with_current_execution(partial(fn, *args, **kwargs)))
+        future = Context().run(submit, pool, job)
+        return future if threads is None else threads.track(future)
 
     ThreadPoolExecutor.submit = submit_within  # type: ignore[method-assign, assignment]
 
@@ -51,7 +61,7 @@ def patch_thread_start() -> None:
 
     @wraps(start)
     def start_within(thread: threading.Thread) -> None:
-        if (run := started_by_attempt(thread.run)) is not None:
+        if (run := started_by_attempt(thread.run)) != thread.run:
             # It must remain a method: Sentry's own patch calls its function with the thread.
             vars(thread)["run"] = MethodType(lambda _thread: run(), thread)
         start(thread)

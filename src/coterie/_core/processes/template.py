@@ -33,7 +33,7 @@ from ..ports.bindings import Bindings
 from ..ports.context import CURRENT, Call, own_context
 from ..system import SystemClock
 from ..telemetry.log_output import configure
-from ..telemetry.logs import add_context
+from ..telemetry.logs import ProcessInputs, add_context
 from ..telemetry.tracing import resumed
 from .jobs import (
     JOBS,
@@ -189,14 +189,19 @@ def _limited(memory_mb: int) -> ExitStack:
 
 def _managed(job: Job) -> Callable[..., object]:
     """Wrap a job's function to run in a separate context, inside the hooks of `App.around_attempt`."""
+    parameters = job.declared.arguments.type.__struct_fields__
 
     def call(*args: object, **kwargs: object) -> object:
         RUNNING_JOB.set(job)
         step = CURRENT.get().work
         if isinstance(step, WorkerStep) and not job.declared.repeatable:
             SENT_BY_WORKER.set((step.step_key, SentMessages()))
-        with job.declared.presence.hooks.enter():
-            return job.function(*args, **kwargs)
+        ProcessInputs.current = kwargs or dict(zip(parameters, args, strict=False))
+        try:
+            with job.declared.presence.hooks.enter():
+                return job.function(*args, **kwargs)
+        finally:
+            ProcessInputs.current = None
 
     return lambda *args, **kwargs: own_context().run(call, *args, **kwargs)
 

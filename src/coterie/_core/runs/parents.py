@@ -18,7 +18,8 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from ..cluster.members import Announcement, Member
+from ..cluster.members import Member
+from ..cluster.releases import understands
 from ..effects import read_record
 from ..errors import Conflict, NotFound
 from ..maps.batches import read_many
@@ -33,7 +34,6 @@ from .state import Parent, RunRecord, Status, StoredRun, encode
 from .storage import PAGE
 from .writer import RunWriter
 
-WAKES_PARENTS: Announcement[bool] = Announcement("wakes parents", bool, default=False)
 UNCONFIRMED_S = 20.0
 """The short timer."""
 _MAX_POLL_S = 600.0
@@ -73,7 +73,7 @@ class Waking(NamedTuple):
 
 def wakes_parents(node: Member) -> bool:
     """Return whether a node wakes the parent of every child that it ends."""
-    return not node.workflows or WAKES_PARENTS.of(node)
+    return not node.workflows or understands(node, "0.6")
 
 
 def do_all_nodes_wake_parents(runs: Runs) -> bool:

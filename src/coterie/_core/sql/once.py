@@ -7,10 +7,11 @@ made that same call. The identity is the key of the call's row in `coterie_step`
 from collections import defaultdict
 from collections.abc import Generator, Iterator
 from contextlib import contextmanager
-from contextvars import ContextVar
 from itertools import count
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol, cast
 
+from ..concurrency.patches import patch_thread_pool_submit, patch_thread_start
+from ..concurrency.threads import UNJOURNALED, unjournaled_attempt
 from .step_rows import StepRow
 
 
@@ -36,6 +37,7 @@ class Once:
     def __init__(self, key: str, run: str) -> None:
         self.key = key
         self.run = run
+        self.is_going_on = True
         self.is_first_attempt = False
         """If so, a call that cannot be recorded is still allowed. Most Celery tasks never run again."""
         self.body: Body | None = None
@@ -63,11 +65,19 @@ class Once:
             raise
 
 
-ONCE: ContextVar[Once | None] = ContextVar("coterie.tables.once", default=None)
+def current_once() -> Once | None:
+    """Return the attempt that the running code belongs to, also on a thread that the attempt has started."""
+    return cast("Once | None", unjournaled_attempt())
 
 
 @contextmanager
 def committing_once(key: str, run: str) -> Generator[None]:
     """Make the `with` block an attempt at the work `key`. See `Once`."""
-    with ONCE.set(Once(key, run)):
-        yield
+    patch_thread_pool_submit()
+    patch_thread_start()
+    once = Once(key, run)
+    try:
+        with UNJOURNALED.set(once):
+            yield
+    finally:
+        once.is_going_on = False

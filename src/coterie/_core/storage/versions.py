@@ -6,6 +6,7 @@ A release leaves a marker, whose value is the oldest release that may run beside
 import re
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import lru_cache
 
 from ..errors import CorruptData, InvalidConfiguration, PermissionDenied
 from ..ports.engine import format_hint
@@ -20,6 +21,7 @@ _RELEASES = "release/"
 """The folder of the releases' markers. It sorts after the format's marker."""
 
 
+@lru_cache(maxsize=64)
 def release_of(version: str) -> tuple[int, ...]:
     """Return the major and the minor number of a version of Coterie."""
     return tuple(map(int, re.findall(r"\d+", version)[:2]))

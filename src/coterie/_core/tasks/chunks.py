@@ -4,7 +4,7 @@ A chunk is a run of its task, so it is claimed, taken over, cancelled and retain
 input is a step. That is too costly for a quick function, so a worker process gets a *slice* of inputs as one
 step: it works through the inputs until a second has passed or an input raises. That input becomes a step,
 whose first attempt has already failed. The inputs of a slice whose worker crashed or hung are run again as
-separate steps, so that only the input at fault fails.
+separate steps, so that only the input at fault fails. A task with a single attempt therefore gets no slices.
 """
 
 from collections.abc import Callable
@@ -146,7 +146,7 @@ class Chunks(WorkflowDefinition[..., Outcomes[Any]]):
         """Return the results of a slice, and whether the next input may begin another slice."""
         workers = current().bindings[Workers]
         job = self._task.job
-        if job is None or not workers.size:
+        if job is None or not workers.size or self._retry.attempts == 1:
             return b""
         results, error = await workers.run_slice(job, inputs, worker_step(_key()), first)
         if error is not None:

@@ -10,11 +10,12 @@ from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Protocol, runtime_checkable
+from typing import ClassVar, Protocol, runtime_checkable
 
 import msgspec
 
 from ..concurrency.patches import wrap_log_record_factory
+from ..concurrency.threads import call_of_thread
 from ..errors import CoterieError, InvalidConfiguration, RemoteError
 from ..ports import mask_url
 from ..ports.context import CURRENT, request_id_in
@@ -266,6 +267,17 @@ class HasInputs(Protocol):
         ...
 
 
+class ProcessInputs:
+    """In a worker process, the arguments of the running function. All threads serve that one call."""
+
+    current: ClassVar[object] = None
+
+
+def _current_inputs() -> object:
+    call = call_of_thread()
+    return call.work.inputs() if call and isinstance(call.work, HasInputs) else ProcessInputs.current
+
+
 class _RecordFactory:
     def __init__(self, inner: Callable[..., logging.LogRecord]) -> None:
         self._inner = inner
@@ -290,8 +302,8 @@ class _RecordFactory:
         switch = call and call.bindings.get(LogSwitch)
         if switch and switch.is_off:
             record.levelno = logging.NOTSET - 1  # Below the level of every handler.
-        if call and (error := exception_of(record)) and isinstance(call.work, HasInputs):
-            conceal_inputs(error, call.work.inputs)  # The code may log an error before it raises it.
+        if (error := exception_of(record)) is not None:  # The code may log an error before it raises it.
+            conceal_inputs(error, _current_inputs)
         least = logging.WARNING if record.exc_info else logging.ERROR
         if call and (record.levelno or 0) >= least:
             groups = call.bindings.get(ErrorGroups)

@@ -10,7 +10,6 @@ from ..ports.usage import Usage
 from ..replay.definition import Definitions
 from ..runs.client import Runs
 from ..runs.external_pool import ExternalPool
-from ..runs.parents import WAKES_PARENTS
 from ..runs.ready_queues import EXTERNAL, THREADS
 from ..tasks.block import RUNS, WorkflowBlock
 from ..telemetry import Family, Key, Reading, gauge
@@ -39,7 +38,6 @@ class WorkerBlock(Block):
         self._definitions = self.runtime.bindings[Definitions]
         self._sampler = BacklogSampler(runs)
         runs.attach(self.worker)
-        WAKES_PARENTS.make(self.runtime, value=True)
         names = sorted(self._definitions)
         if self.runtime.bindings.get(ExternalPool) is None:
             names = [name for name in names if self._definitions[name].pool != EXTERNAL]

@@ -5,7 +5,7 @@ import inspect
 import logging
 from collections.abc import Callable
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, NamedTuple, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, cast
 
 import msgspec
 from msgspec.structs import replace
@@ -19,6 +19,7 @@ from coterie._core.effects.stalls import blockage
 from coterie._core.effects.steps import parked_if_durable, recorded, within_scope
 from coterie._core.kernel.declarations import Declarations
 from coterie._core.kernel.remote_methods import describe_with
+from coterie._core.maps.staged import StagedForms
 from coterie._core.replay.commands import Arguments, Coro
 from coterie._core.replay.definition import WorkflowDefinition
 from coterie._core.runs.causes import Cause
@@ -198,6 +199,7 @@ class RemoteWorkflow[**P, R](StepKind, Synchronous):
         set_annotations(self, {"return": definition.result.type})
         given = _with_optional_fields(definition.arguments.type)
         self._provided = _Provided(caller, provider, definition, connect(definition.name, given), given)
+        caller.state(StagedForms)[self.start] = self._refuse_in_transaction
 
     if TYPE_CHECKING:
 
@@ -224,6 +226,13 @@ class RemoteWorkflow[**P, R](StepKind, Synchronous):
         A task, a step or a handler starts the run once. Other code can use `idempotency_key` for that.
         """
         return self.handle(await self._provided.runs.start(self._provided.arguments(args, kwargs)))
+
+    def _refuse_in_transaction(self, /, *_args: object, **_kwargs: object) -> NoReturn:
+        raise InvalidArgument(
+            f"{self.__name__}.sync.start was called inside atomic(), but a run in the app "
+            f"{self._provided.provider!r} cannot be rolled back",
+            hint="call it outside atomic(), or in a task that you start here",
+        )
 
     def handle(self, id: str) -> RemoteHandle[R]:  # noqa: A002
         """Return the handle of a run that this app has started."""

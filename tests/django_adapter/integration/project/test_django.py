@@ -209,6 +209,18 @@ def test_django_tasks_under_pytest_django(project: Project) -> None:
 
 
 @on_postgres
+def test_a_retry_in_a_worker_process_repeats_no_start(project: Project) -> None:
+    project.run(MANAGE, "migrate")
+    shell = partial(project.run, MANAGE, "shell", "-v0", "-c")
+    with project.node():
+        assert "ValueError: twice" in shell(
+            "from probe.tasks import *; fail_after_a_start.sync('twice')", status=1
+        )
+        shell("from probe.tasks import *; db.start(note, 'last').sync.result()")
+    assert shell("from probe.tasks import *; print(len(note.sync.find()))") == "2\n"
+
+
+@on_postgres
 def test_a_task_of_django_runs_again_after_a_crash(project: Project) -> None:
     project.run(MANAGE, "migrate")
     shell = partial(project.run, MANAGE, "shell", "-v0", "-c")

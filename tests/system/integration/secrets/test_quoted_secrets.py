@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import threading
 from contextlib import suppress
 from dataclasses import dataclass
 from urllib.parse import quote
@@ -17,6 +18,7 @@ from coterie._ops.admin.run_details import show_run
 from coterie.errors import InvalidConfiguration
 from coterie.events import Topic
 from coterie.services import client, service
+from coterie.testing import Cluster
 
 SECRET = "4f9a/1c77 e2b8"
 TWICE = Retry(attempts=2, base_s=1)
@@ -233,3 +235,20 @@ async def test_inputs_of_maps_bytes_urls_and_replays_do_not_show_secrets(lines: 
             shown += [str(raised.value), str((await show_run(cluster.nodes[0].runtime, run.path)).problem)]
     assert "(secret)" in shown[0]
     assert [text for text in shown + lines if "1c77" in text] == []
+
+
+async def test_an_error_that_a_thread_of_a_task_logs_shows_no_secret(lines: list[str]) -> None:
+    app = App("shop")
+
+    def log_an_error(text: str) -> None:
+        logging.getLogger("shop").error("no luck", exc_info=OSError(text))
+
+    @app.task
+    def on_a_thread(token: str) -> None:
+        thread = threading.Thread(target=log_an_error, args=(token,))
+        thread.start()
+        thread.join()
+
+    async with Cluster(app, nodes=1):
+        await on_a_thread("thread-4f9a")
+    assert [line.endswith("OSError: (secret)") for line in lines if "no luck" in line] == [True]

@@ -7,6 +7,7 @@ from importlib import import_module
 import django
 from django.db import DatabaseError, connection, transaction
 from orders.models import Order, Product
+from psycopg.sql import SQL
 
 from coterie import Retry, receive
 from coterie.django import app, db
@@ -97,6 +98,41 @@ def note_twice(word: str) -> None:
 @app.task(retry=ONCE)
 def note_with_a_hook() -> None:
     note_twice("first")
+
+
+@db.transaction
+def count_orders() -> int:
+    query = "SELECT count(*) FROM orders_order"
+    with connection.cursor() as cursor:
+        cursor.execute(SQL(query) if connection.vendor == "postgresql" else query)
+        return cursor.fetchone()[0]
+
+
+@db.transaction
+def note_after_an_empty_update(word: str) -> None:
+    with connection.cursor() as cursor:
+        cursor.executemany("UPDATE orders_order SET sku = %s", [])
+        cursor.cursor.execute(f"UPDATE orders_order SET sku = sku || '{word}'")
+
+
+@app.task(retry=Retry(attempts=2, base_s=0.01))
+def wait_for_an_order() -> int:
+    if not (count := count_orders()):
+        note.function("late")
+        raise LookupError
+    return count
+
+
+@app.task(retry=Retry(attempts=2, base_s=0.01))
+def fail_after_a_hidden_write() -> None:
+    note_after_an_empty_update("!")
+    raise ValueError
+
+
+@app.task(process=True, retry=Retry(attempts=2, base_s=0.01))
+def fail_after_a_start(word: str) -> None:
+    db.start(note, word)
+    raise ValueError(word)
 
 
 @db.transaction(isolation="SERIALIZABLE")

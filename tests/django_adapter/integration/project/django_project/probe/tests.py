@@ -17,9 +17,14 @@ from coterie._core.sql.schema import TABLES
 from coterie.django import app, db
 from coterie.django.testing import running_cluster
 from coterie.errors import CoterieError, InvalidArgument, InvalidConfiguration, NotFound, NotRunning
+from coterie.services import remote_workflow
 from coterie.testing import Cluster
 
 from . import tasks
+
+
+@remote_workflow(app, app="shipping")
+async def ship(word: str) -> None: ...
 
 
 def notes() -> list[str]:
@@ -107,6 +112,8 @@ class WithCluster:
                 run.result()
             with pytest.raises(InvalidArgument, match="cannot be rolled back"):
                 tasks.note.sync.map(["early"])
+            with pytest.raises(InvalidArgument, match="'shipping' cannot be rolled back"):
+                ship.sync.start("early")
         assert Order.objects.get(pk=run.result()).sku == "early"
 
     def test_each_kind_of_task_sees_the_database_of_the_test(self) -> None:
@@ -166,6 +173,12 @@ class NeverCommits(WithCluster, TestCase):
 class Commits(WithCluster, TransactionTestCase):
     def test_a_step_has_its_isolation(self) -> None:
         assert tasks.isolation.sync() == ("serializable" if connection.vendor == "postgresql" else "")
+
+    def test_a_retry_repeats_a_read_and_no_write(self) -> None:
+        assert tasks.wait_for_an_order.sync() == 1
+        with pytest.raises(CoterieError):
+            tasks.fail_after_a_hidden_write.sync()
+        assert notes() == ["late!"]
 
     def test_an_on_commit_hook_may_call_another_transaction(self) -> None:
         tasks.note_with_a_hook.sync()
