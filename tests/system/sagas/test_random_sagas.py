@@ -81,3 +81,11 @@ def test_a_child_starts_over_if_its_bug_has_undone_a_step_before_it_was_cancelle
     booking = Part("finally", parts=(Part("transaction", "3", undo="transaction"), Part("function", "4")))
     race = Part("first", parts=(Part("group", parts=(Part("bug"), booking)), Part("remote", "5")))
     assert simulated([Part("sequence", parts=(Part("child", "6", (race,), pivot=True),))]) == [""]
+
+
+@pytest.mark.parametrize("ticks", [1, 3])
+def test_a_fix_may_set_a_timer_before_that_of_another_branch(ticks: int) -> None:
+    guarded = Part("sequence", parts=(Part("bug"), Part("sleep", ticks=ticks)))
+    slow = Part("finally", parts=(guarded, Part("function", "2", ticks=9)))
+    other = Part("sequence", parts=(Part("sleep", ticks=1), Part("function", "3", undo="function")))
+    assert simulated([Part("sequence", parts=(Part("group", parts=(slow, other)),))]) == [""]

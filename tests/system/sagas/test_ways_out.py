@@ -283,3 +283,32 @@ async def test_the_undo_of_a_child_covers_what_it_had_left_before_it_started_ove
         await run.cancel()
         assert await stopped(run) == "cancelled"
     assert done[-1] == "recall"
+
+
+@virtual
+async def test_a_pivot_has_undone_itself_although_an_interrupted_step_ends_last() -> None:
+    shop, undone = App("shop"), []
+
+    async def hang(cleanup_s: float) -> None:
+        try:
+            await asyncio.sleep(60)
+        finally:
+            await asyncio.sleep(cleanup_s)
+
+    async def release(_: float) -> None:
+        undone.append(1)
+
+    @shop.workflow
+    async def ship() -> None:
+        async with asyncio.timeout(1):
+            quick = step(hang, 0, key=1, undo=release, interruptible=True)
+            await gather(quick, step(hang, 5, key=2, interruptible=True))
+
+    @shop.workflow
+    async def order() -> None:
+        await step(ship, pivot=True)
+
+    async with Cluster(shop, nodes=1, lease_s=30):
+        run = await order.start()
+        await asyncio.sleep(30)
+        assert ((await run.status()).status, undone) == ("failed", [1])

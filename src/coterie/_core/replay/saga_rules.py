@@ -167,8 +167,9 @@ def has_undone_itself(run: RunRecord, records: Records) -> bool:
         return False
     if run.status is Status.CANCELLED:
         return not run.outcome.retry_risk
-    finished = _finished(records)
-    return bool(finished) and next(reversed(finished)).endswith(UNDO)
+    # The failure may have interrupted a step that had nothing to undo, and that ended only after the undos.
+    finished = [position for position, detail in _finished(records).items() if not detail.interrupted]
+    return bool(finished) and finished[-1].endswith(UNDO)
 
 
 # Rule 5: A parked run has a way out. So a failed run is parked only if a retry could continue it, and a retry
