@@ -75,7 +75,7 @@ async def serve_dbos(url: str) -> None:
     durable_echo = dbos.workflow(name="child")(echo)
 
     async def in_steps(numbers: tuple[int, ...]) -> list[int]:
-        return await asyncio.gather(*map(recorded_echo, numbers))
+        return list(await asyncio.gather(*map(recorded_echo, numbers)))
 
     async def in_children(numbers: tuple[int, ...]) -> list[int]:
         handles = [await dbos.start_workflow_async(durable_echo, number) for number in numbers]

@@ -4,7 +4,7 @@ import asyncio
 from contextlib import ExitStack
 from typing import NamedTuple
 
-import psutil
+import psutil  # type: ignore[import-untyped]
 import psycopg
 from lab import servers as lab
 

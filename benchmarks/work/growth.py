@@ -20,7 +20,7 @@ from contextlib import ExitStack, asynccontextmanager
 from functools import partial
 from importlib.util import find_spec
 
-import psutil
+import psutil  # type: ignore[import-untyped]
 
 from .._harness import Goal, Row, Sample, compare, figure, loop_factory, main, start_node, worker
 from . import _growth_programs as programs

@@ -17,6 +17,7 @@ from ._core.concurrency.synchronous.sync_types import (
     BlockingLockable,
     BlockingOutput,
     BlockingQuery,
+    BlockingQueue,
     BlockingReadWriteLock,
     BlockingRunSet,
     BlockingSchedule,
@@ -42,6 +43,7 @@ from ._core.node.status import NodeStatus
 from ._core.ports.store import Fence
 from ._core.ports.usage import Usage
 from ._core.runs.filters import RunFilter
+from ._core.runs.queues import KeyLimits
 from ._core.runs.state import Status
 from ._core.schedules import Schedule, Schedules, StoredSchedule, TickRecord
 from ._core.schedules.policy import TickStatus
@@ -68,6 +70,7 @@ __all__ = [
     "BlockingLockable",
     "BlockingOutput",
     "BlockingQuery",
+    "BlockingQueue",
     "BlockingReadWriteLock",
     "BlockingRunSet",
     "BlockingSchedule",
@@ -88,6 +91,7 @@ __all__ = [
     "Family",
     "Fence",
     "HeldLease",
+    "KeyLimits",
     "Leader",
     "Lock",
     "Lockable",

@@ -13,7 +13,6 @@ from typing import NoReturn
 from msgspec.structs import replace
 
 from coterie._core.cluster.claims import Lost
-from coterie._core.concurrency.background import wait_at_most
 from coterie._core.effects.stalls import StalledWork
 from coterie._core.effects.supervisor import SUSPECT, Again, Done, Failed
 from coterie._core.kernel.remote_methods import method_in
@@ -75,8 +74,8 @@ class Reminders:
                 await asyncio.sleep(_OUTAGE_S)
                 await self._scan()
                 continue
-            sleep_s = self._schedule.next_after(now) - now + 0.001
-            await wait_at_most(self._schedule.changed, min(_POLL_S, sleep_s))
+            due_at = self._schedule.next_after(now) + 0.001
+            await clock.wait(self._schedule.changed, min(_POLL_S, due_at - now), due_at=due_at)
 
     async def _scan(self, *, first: bool = False) -> None:
         self._schedule.begin_scan()

@@ -24,7 +24,7 @@ from coterie._core.telemetry.audit import AUDIT_LOGGER, log_line, outcome_of
 from coterie._core.telemetry.logs import redact
 from coterie._ops.admin.queues import pause_queue, resume_queue
 from coterie._ops.admin.registry import TRAIL, Trail, endpoint_of
-from coterie._ops.admin.run_changes import cancel_runs, delete_runs, fork_runs, retry_runs
+from coterie._ops.admin.run_changes import cancel_runs, delete_runs, fork_runs, reschedule_runs, retry_runs
 from coterie._ops.admin.runs import Paths, runs_of
 from coterie.errors import CoterieError, InvalidArgument
 
@@ -38,12 +38,14 @@ _ON_QUEUES = {"pause": pause_queue, "resume": resume_queue}
 _ON_RUNS: dict[str, Callable[..., Awaitable[ChangedRuns]]] = {
     "retry": retry_runs,
     "fork": fork_runs,
+    "reschedule": reschedule_runs,
     "cancel": cancel_runs,
     "delete": delete_runs,
 }
 _DONE = {
     "retry": "The run is being retried.",
     "fork": "A new run has started.",
+    "reschedule": "The run is due now.",
     "cancel": "The run is being cancelled.",
 }
 

@@ -7,8 +7,9 @@ from typing import ClassVar
 from coterie._core.kernel.settings.config import Settings
 from coterie._core.node.extensions import Extension
 from coterie._ops.admin.text import span
+from coterie._ops.doctor.backlogs import LAG_S
 from coterie._ops.doctor.checks import DoctorCheck, DoctorChecks, Finding
-from coterie._ops.doctor.diagnosis import LAG_S, Facts
+from coterie._ops.doctor.diagnosis import Facts
 from coterie._ops.http.app import Gateway, Route
 from coterie.errors import InvalidConfiguration
 

@@ -1,10 +1,11 @@
 """A test cluster that runs the nodes of one or several apps in one process."""
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable, Generator, Mapping
 from contextlib import AbstractContextManager, AsyncExitStack, contextmanager, suppress
 from dataclasses import replace
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from functools import partial
 from importlib import import_module
 from operator import attrgetter
@@ -23,26 +24,41 @@ from coterie._core.node.blocks import blocks_of
 from coterie._core.node.engines import open_engine
 from coterie._core.node.moved import serve_moved
 from coterie._core.node.moved_log import serve_moved_log
-from coterie._core.ports import Clock, Durability, Engine, Log, Store
+from coterie._core.ports import Durability, Engine, Log, Store
 from coterie._core.ports.bindings import Bindings
+from coterie._core.ports.clock import Clock
 from coterie._core.ports.context import CURRENT, Call, refuse_lost_context
 from coterie._core.ranges import in_seconds
 from coterie._core.replay.definition import Definitions
 from coterie._core.runs.encoding import decode_run
+from coterie._core.runs.state import FOREVER_S
 from coterie._core.sql.block import TablesBlock
 from coterie._core.storage.reading import read_all
-from coterie._core.system import SystemClock, SystemEntropy
+from coterie._core.system import SystemEntropy
+from coterie._core.tasks.block import WorkflowBlock
 from coterie._core.tasks.workflow import Workflow
-from coterie.errors import DeadlineExceeded, InvalidConfiguration, NotRunning, Outcome, Unavailable
+from coterie.errors import (
+    DeadlineExceeded,
+    InvalidArgument,
+    InvalidConfiguration,
+    NotRunning,
+    Outcome,
+    Unavailable,
+)
 lazy from coterie.events import Topic
 
 from . import sync_types
 from .extensions import check_distinct, gateways_for, settings_for
 from .memory.network import MemoryNetwork
 from .open_runs import describe_open_runs, skip_backoffs
+from .skipping import SkippingClock, next_work_at, wake_workers
 
 _EDGE_TOKEN = "the-edges-of-a-test-cluster"  # noqa: S105
 _POLL_S = 0.005
+_SKIP_POLL_S = 0.002
+_QUIET_CHECKS = 3
+"""Work may move from one place to another during a check."""
+_JUST_AFTER_S = 0.002
 _GRACE_S = 30.0
 
 
@@ -86,6 +102,17 @@ def _topic_helpers() -> ModuleType:
 
 def _names_of(nodes: list[Node]) -> list[str]:
     return [node.name for node in nodes]
+
+
+def _time_to_reach(to: float | timedelta | datetime, now: float) -> float:
+    if not isinstance(to, datetime):
+        seconds = in_seconds(to)
+        if type(seconds) not in {int, float} or not 0 <= seconds <= FOREVER_S / 2:
+            raise InvalidArgument(f"advance can skip from 0 seconds to 50 years, got {to!r:.60}")
+        return now + seconds
+    if to.utcoffset() is None:
+        raise InvalidArgument(f"the time {to} has no time zone", hint="use an aware datetime")
+    return _time_to_reach(to.timestamp() - now, now)
 
 
 class Cluster:
@@ -148,7 +175,8 @@ class Cluster:
         self._edges: list[Node] = []
         self._lease_s = lease_s
         self._started = 0
-        self._clock: Clock = SystemClock()
+        self._names: set[str] = set()
+        self._clock = SkippingClock()
         self._entropy = SystemEntropy()
         self._url = engine
         self._engine: Engine | None = None
@@ -164,6 +192,7 @@ class Cluster:
         for other in self._others:
             other.network = self.network
             other._by_app = self._by_app
+            other._clock = self._clock
 
     async def __aenter__(self) -> Self:
         refuse_lost_context()
@@ -211,8 +240,9 @@ class Cluster:
     async def run_until_idle(self, timeout_s: float | timedelta = 30.0) -> None:
         """Wait until no app has a run that is in progress or due, or an unprocessed event or outbox row.
 
-        Runs that have finished, are parked, or are waiting for a signal or a later time do not count.
-        Meanwhile, tasks and steps that have failed are retried without their backoff.
+        Runs that have finished, are parked, or are waiting for a signal or a later time do not count. Nor do
+        those that wait for their slots, or whose key is paused. Meanwhile, tasks and steps that have failed
+        are retried without their backoff.
 
         Args:
             timeout_s: The most seconds to wait.
@@ -231,13 +261,83 @@ class Cluster:
                     with self.on(cluster.nodes[0]):
                         left += await cluster._unfinished(Block)
             if (left or has_skipped) and self._clock.monotonic() > until:
-                lines = [f"after {timeout_s:g} s, there is still work: {', '.join(left) or 'a failing step'}"]
-                for sentences in await self._in_each_app(describe_open_runs):
-                    lines += sentences
-                raise DeadlineExceeded("\n  ".join(lines))
+                what = ", ".join(left) or "a failing step"
+                raise await self._too_late(f"after {timeout_s:g} s, there is still work: {what}")
             has_skipped = any(await self._in_each_app(skip_backoffs))
             quiet = 0 if left or has_skipped else quiet + 1
             await asyncio.sleep(_POLL_S)
+
+    async def advance(self, to: float | timedelta | datetime, *, timeout_s: float | timedelta = 60.0) -> None:
+        """Skip time, and do the work that falls due on the way, in its order.
+
+            await cluster.advance(timedelta(days=3))
+
+        Timers, timeouts, delays, backoffs, schedules, rates and the expiry of map entries follow. Leases,
+        retention and `datetime.now()` do not. After 100 ticks of a schedule, further ones count as missed.
+
+        Args:
+            to: The seconds to skip, or the time to reach, with its zone.
+            timeout_s: The most real seconds that the work may take.
+
+        Raises:
+            InvalidArgument: The time would go back.
+            NotRunning: The cluster is not running, or shares its engine with other nodes.
+            DeadlineExceeded: Work remained after `timeout_s`. The message lists it, with reasons.
+        """
+        clock = self._clock
+        timeout_s = in_seconds(timeout_s)
+        self._check_may_skip()
+        give_up_at = clock.monotonic() + timeout_s
+        # The work that is due now may set timers, which must not miss a part of the time.
+        await self._work_until_later(give_up_at, timeout_s)
+        target = _time_to_reach(to, clock.time())
+        clock.stops.clear()
+        while (left_s := target - clock.time()) > 0:
+            next_s = await self._work_until_later(give_up_at, timeout_s) - clock.time()
+            clock.skip(max(0.0, min(left_s, next_s)) + _JUST_AFTER_S)
+            wake_workers(node.runtime for cluster in self._by_app.values() for node in cluster.nodes)
+        await self._work_until_later(give_up_at, timeout_s)
+
+    def _check_may_skip(self) -> None:
+        if not self.nodes:
+            raise NotRunning(
+                "advance needs a running test cluster", hint="call it inside `with Cluster(app)`"
+            )
+        for member in self.nodes[0].runtime.block(MembershipBlock).members:
+            if member.name not in self._names:
+                raise NotRunning(
+                    f"advance cannot move the time of the node {member.name}, which is not in this cluster",
+                    hint="give the test an engine of its own",
+                )
+
+    async def _work_until_later(self, give_up_at: float, timeout_s: float) -> float:
+        """Wait until nothing more can happen at the current time. Return when something next can."""
+        quiet = 0
+        while True:
+            due_at = await self._next_due_at()
+            quiet = quiet + 1 if due_at > self._clock.time() else 0
+            if quiet == _QUIET_CHECKS:
+                return due_at
+            if self._clock.monotonic() > give_up_at:
+                reached = datetime.fromtimestamp(self._clock.time(), UTC)
+                raise await self._too_late(f"after {timeout_s:g} s, advance is still at {reached:%F %T} UTC")
+            await asyncio.sleep(_SKIP_POLL_S)
+
+    async def _next_due_at(self) -> float:
+        times = []
+        for cluster in self._by_app.values():
+            if cluster.nodes:
+                with self.on(cluster.nodes[0]):
+                    if await cluster._unfinished(Block, besides=WorkflowBlock):
+                        return -math.inf
+                    times.append(await next_work_at([node.runtime for node in cluster.nodes], self._clock))
+        return min([*times, self._clock.next_due_at()])
+
+    async def _too_late(self, message: str) -> DeadlineExceeded:
+        lines = [message]
+        for sentences in await self._in_each_app(describe_open_runs):
+            lines += sentences
+        return DeadlineExceeded("\n  ".join(lines))
 
     async def _in_each_app[E](self, function: Callable[[Runtime], Awaitable[E]]) -> list[E]:
         """Call `function` on the first node of each app that has one, and return the results."""
@@ -305,9 +405,13 @@ class Cluster:
                 raise DeadlineExceeded(f"after {timeout_s:g} s, there is still work: {', '.join(left)}")
             await asyncio.sleep(_POLL_S)
 
-    async def _unfinished(self, kind: type[Block]) -> list[str]:
+    async def _unfinished(self, kind: type[Block], besides: type[Block] | None = None) -> list[str]:
         """Return the unfinished work of the blocks of type `kind`, as the first node sees it."""
-        blocks = [block for block in self.nodes[0].runtime.blocks if isinstance(block, kind)]
+        blocks = [
+            each
+            for each in self.nodes[0].runtime.blocks
+            if isinstance(each, kind) and type(each) is not besides
+        ]
         work: list[str] = []
         for block in blocks:
             work.extend(await block.unfinished())
@@ -412,6 +516,7 @@ class Cluster:
         if self._engine.store is None:
             raise InvalidConfiguration(f"the engine {self._engine.name} cannot store state")
         name = config.name
+        self._names.add(name)
         store = await serve_moved(self._engine.store, self.app.name)
         log = await serve_moved_log(self._engine.log, store, self.app.name)
         if log is not None and self._works_offline:
@@ -472,5 +577,6 @@ class Cluster:
             first = self.nodes[0]
             bindings = first._call.bindings.copy()
             bindings[Node, self.app] = first  # This keeps `app.asgi()` from starting a node of its own.
+            bindings[Clock] = self._clock  # For a start in a transaction of the user's database.
             self._call.node = first.name
             self._call.bindings = bindings

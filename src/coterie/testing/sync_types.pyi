@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping
 from contextlib import AbstractContextManager
-from datetime import timedelta
+from datetime import datetime, timedelta
 from typing import Any, Self
 
 from coterie import App, Node, Workflow
@@ -19,6 +19,8 @@ class BlockingCluster(_Form):
         """Return the cluster of one of the test's apps, with which to kill, add or inspect its nodes."""
     def run_until_idle(self, timeout_s: float | timedelta = 30.0) -> None:
         """Wait until no app has a run that is in progress or due, or an unprocessed event or outbox row."""
+    def advance(self, to: float | timedelta | datetime, *, timeout_s: float | timedelta = 60.0) -> None:
+        """Skip time, and do the work that falls due on the way, in its order."""
     def started(
         self, task: Workflow[..., Any], *, timeout_s: float | timedelta = 30.0
     ) -> list[dict[str, object]]:

@@ -17,19 +17,20 @@ from coterie._core.ports.store import Commit
 from coterie._core.runs.client import Runs
 from coterie._core.runs.filters import Filter
 from coterie._core.runs.mailbox import send_signal
-from coterie._core.runs.options import RunOptions
 from coterie._core.runs.search import find_runs
 from coterie._core.runs.starting import start_run
 from coterie._core.runs.state import ON_TIMER
 from coterie._core.storage.reading import read_all
-from coterie._core.system import SystemClock
+from coterie._core.tasks.handle import Handle
+from coterie._core.tasks.hooks import with_context
 from coterie._core.tasks.signals import Signal
 from coterie._core.tasks.updates import Update
-from coterie._core.tasks.workflow import Workflow
+from coterie._core.tasks.workflow import Starter, Workflow
 from coterie._core.worker.block import WorkerBlock
 from coterie.errors import Conflict, CoterieError, InvalidArgument
 
 from .cluster import Cluster
+from .skipping import SkippingClock
 
 _ID = "trial"
 _FOREVER_S = 90 * 366 * 86400.0
@@ -53,7 +54,7 @@ async def run_workflow[*Ts, R](
 
     Args:
         app: The app that declares the workflow.
-        workflow: The workflow to run.
+        workflow: The workflow to run, perhaps with options: `sync.options(key="acme")`.
         *args: Its arguments.
         crash_at: `"every step"`, or `""` for no crashes.
         prepare: Called before each run.
@@ -65,16 +66,17 @@ async def run_workflow[*Ts, R](
     Raises:
         AssertionError: A run with a crash had a different result, or left different values in the app's maps.
     """
-    if not isinstance(workflow, Workflow):
+    if not isinstance(workflow, Workflow | Starter):
         raise TypeError(f"{workflow!r} is not a workflow: declare it with @app.workflow")
     if crash_at not in {"every step", ""}:
         raise ValueError(f'crash_at must be "every step" or empty, got {crash_at!r}')
-    plain = _Trial(app, workflow, args, 0, before=False)
+    starter = workflow if isinstance(workflow, Starter) else workflow.options(key=_key_for(workflow))
+    plain = _Trial(app, starter, args, 0, before=False)
     expected = await plain.execute(prepare, check, signals)
     crash_points = plain.writes if crash_at else 0
     for number in range(1, crash_points + 1):
         for before in (True, False):
-            trial = _Trial(app, workflow, args, number, before=before)
+            trial = _Trial(app, starter, args, number, before=before)
             found = await trial.execute(prepare, check, signals)
             if found.ended != expected.ended or (compare_maps and found.maps != expected.maps):
                 when = f"{'before' if before else 'after'} write {number} of {plain.writes}"
@@ -87,6 +89,11 @@ async def run_workflow[*Ts, R](
     return result
 
 
+def _key_for(workflow: Workflow[..., Any]) -> str:
+    queue = workflow._definition.queue
+    return _ID if queue is not None and queue._needs_keys else ""
+
+
 class _Outcome(msgspec.Struct):
     """The outcome of a run, which must be the same wherever the node crashes."""
 
@@ -94,20 +101,11 @@ class _Outcome(msgspec.Struct):
     maps: dict[str, object]
 
 
-class _JumpingClock(SystemClock):
+class _JumpingClock(SkippingClock):
     """A clock that jumps ahead instead of sleeping."""
 
-    __slots__ = ("ahead_s",)
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.ahead_s = 0.0
-
-    def time(self) -> float:
-        return super().time() + self.ahead_s
-
     async def sleep(self, seconds: float) -> None:
-        self.ahead_s += seconds
+        self.skipped_s += seconds
         await asyncio.sleep(0)
 
 
@@ -147,16 +145,17 @@ class _Trial(Cluster):
     """One run of the workflow, on a node that may crash and then on its replacement."""
 
     def __init__(
-        self, app: App, workflow: Workflow[..., Any], args: tuple[object, ...], number: int, *, before: bool
+        self, app: App, starter: Starter[..., Any], args: tuple[object, ...], number: int, *, before: bool
     ) -> None:
         super().__init__(app, nodes=1)
         self.result: Any = None
         self.error: Exception | None = None
-        self._workflow = workflow
+        self._template = starter._template
+        self._handle = Handle(self._template.workflow, self._template.options.id or _ID)
         self._args = args
         self._last = number
         self._before = before
-        self._clock: _JumpingClock = _JumpingClock()
+        self._clock = _JumpingClock()
         self._crashing_store: _CrashingStore | None = None
 
     def _store_of(self, name: str, store: Store) -> Store:
@@ -206,13 +205,11 @@ class _Trial(Cluster):
 
     async def _run(self) -> object:
         """Start the run unless it already exists, and return its result."""
-        workflow = self._workflow
-        start = workflow._definition.to_start(
-            self._args, {}, RunOptions(id=_ID, queue=workflow._definition.queue), None, _ID
-        )
+        workflow = self._template.workflow
+        start = with_context(workflow.presence, self._template.to_start(self._args, {}, self._handle.id))
         # Each trial has an empty engine, so the id is new and `step_key()` is the same in all trials.
-        await start_run(workflow._definition.runs(), msgspec.structs.replace(start, is_unique=True))
-        return await workflow.handle(_ID).result()
+        await start_run(workflow.runs(), msgspec.structs.replace(start, is_unique=True))
+        return await self._handle.result()
 
     async def _replace_node(self) -> None:
         dead = await self.kill(0)
@@ -224,7 +221,7 @@ class _Trial(Cluster):
 
     async def _fast_forward(self, signals: Sequence[tuple[Signal[Any], object]]) -> NoReturn:
         """Send the run its signals, and advance the clock whenever a run is waiting for a later time."""
-        path = self._workflow.handle(_ID).path
+        path = self._handle.path
         unsent = list(signals)
         while True:
             await asyncio.sleep(0.002)
@@ -250,7 +247,7 @@ class _Trial(Cluster):
                 waiting = min(on_timer, key=lambda run: run.wait.due_at)
                 left_s = waiting.wait.due_at - self._clock.time()
                 if left_s <= _FOREVER_S:
-                    self._clock.ahead_s += max(0.0, left_s)
+                    self._clock.skipped_s += max(0.0, left_s)
                     runs.runtime.block(WorkerBlock).worker.check_timers()
                 elif waiting.path == path:
                     raise InvalidArgument(

@@ -89,3 +89,9 @@ def test_a_fix_may_set_a_timer_before_that_of_another_branch(ticks: int) -> None
     slow = Part("finally", parts=(guarded, Part("function", "2", ticks=9)))
     other = Part("sequence", parts=(Part("sleep", ticks=1), Part("function", "3", undo="function")))
     assert simulated([Part("sequence", parts=(Part("group", parts=(slow, other)),))]) == [""]
+
+
+def test_a_retry_that_continues_a_pivot_refuses_a_cancellation() -> None:
+    renamed = Part("task", "1", variant="former_names", fault="cancel")
+    program = Part("sequence", parts=(Part("child", "2", (renamed,), pivot=True),))
+    assert set(simulated([program] * 20)) == {""}

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from stores import WrappedStore
 from virtual import FaultyCluster, deploy, virtual
 
-from coterie import App, CoterieError, Retry, deadline, step
+from coterie import App, CoterieError, Retry, deadline, receive, step
 from coterie._core.ports import Store
 from coterie._ops.admin.logs import errors
 from coterie._ops.doctor.diagnosis import Finding
@@ -315,3 +315,26 @@ async def test_a_fallback_in_constant_use_is_a_finding_until_the_api_is_back() -
         is_down.clear()
         await repeat(10, price)
         assert await found(cluster) == {}
+
+
+@virtual
+async def test_waiting_runs_that_fill_a_queue_name_the_option_and_a_paused_key_is_healthy() -> None:
+    app = App("a")
+    syncs = app.queue("syncs", concurrency=1)
+    approved = app.signal("approved", bool)
+
+    @app.workflow(queue=syncs)
+    async def sync() -> None:
+        await receive(approved)
+
+    async with Quiet(app) as cluster:
+        await syncs.pause_key("paused")
+        await sync.options(key="paused").start()
+        await asyncio.sleep(700)
+        assert await found(cluster) == {}
+        for key in "ab":
+            await sync.options(key=key).start()
+        await asyncio.sleep(70)
+        [finding] = (await found(cluster)).values()
+        assert "is full of runs that wait" in finding.summary
+        assert "release_while_waiting=True" in finding.advice

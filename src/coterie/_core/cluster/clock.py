@@ -39,7 +39,7 @@ class ClusterClock:
         self._runtime = runtime
         self._local = runtime.ports.clock
         self._own = self._earlier = self._later = 0.0
-        """Offsets of the local wall clock and the two medians from `boottime`, which cannot be set."""
+        """Offsets of the local wall clock and the two medians from `elapsed`, which cannot be set."""
         self._votes = 0
         """The largest number of nodes that have agreed on the time so far, capped at three."""
         self._voters: list[Member] = []
@@ -56,13 +56,21 @@ class ClusterClock:
     async def after(self, seconds: float) -> float:
         """Return a deadline that is at least `seconds` in the future."""
         await self._refresh()
-        return self._local.boottime() + self._later + seconds
+        return self.elapsed() + self._later + seconds
 
     def time(self) -> float:
         """Estimate `now` without querying other nodes. Accurate enough for a timestamp or a backoff."""
         if self._sync_task is None:
             return self._local.time()
-        return self._local.boottime() + self._earlier
+        return self.elapsed() + self._earlier
+
+    def elapsed(self) -> float:
+        """Return the seconds since the machine booted, and those that a test has skipped."""
+        return self._local.boottime() + self._local.skipped_s
+
+    async def wait(self, woken: asyncio.Event, seconds: float, *, due_at: float) -> None:
+        """See `Clock.wait`."""
+        await self._local.wait(woken, seconds, due_at=due_at)
 
     def invalidate(self) -> None:
         """Resynchronize at the next use, if a change of the members has changed whose clocks count."""
@@ -77,7 +85,7 @@ class ClusterClock:
             self._have_members_changed = False
             if self._choose_voters() != self._voters:
                 self._valid_until = -math.inf
-        elapsed = self._local.boottime()
+        elapsed = self.elapsed()
         own = self._local.time() - elapsed
         if self._sync_task is None:
             self._earlier = self._later = own
@@ -90,7 +98,7 @@ class ClusterClock:
         await asyncio.wait([self._sync_task])
 
     async def _synchronize(self) -> None:
-        self._valid_until = self._local.boottime() + _RESYNC_S
+        self._valid_until = self.elapsed() + _RESYNC_S
         self._voters = self._choose_voters()
         engine = self._runtime.ports.store_engine
         if isinstance(engine, HasClock):
@@ -107,21 +115,21 @@ class ClusterClock:
         return members_of(self._runtime)[:_VOTERS]
 
     async def _follow_server(self, engine: HasClock) -> None:
-        began = self._local.boottime()
+        began = self.elapsed()
         try:
             # An earlier reading is better than a slow one. Without any, wait as long as a commit would.
             async with asyncio.timeout(_REQUEST_TIMEOUT_S if self.agreed else None):
-                time = await engine.server_time()
+                time = await engine.server_time() + self._local.skipped_s
         except CoterieError, TimeoutError:
             self._valid_until = began + _RETRY_S
             return
-        ended = self._local.boottime()
+        ended = self.elapsed()
         # The server has read its clock between `began` and `ended`. Change the offset no more than needed.
         self._earlier = self._later = _clamp(self._earlier, time - ended, time - began)
         self.agreed = True
 
     async def _vote(self, voters: list[Member]) -> None:
-        began = self._local.boottime()
+        began = self.elapsed()
         offsets = [each for each in await asyncio.gather(*map(self._offset, voters)) if each is not None]
         if 2 * len(offsets) > len(voters):
             self._agree(median_low(offsets), median_high(offsets), votes=min(3, len(offsets)))
@@ -147,15 +155,15 @@ class ClusterClock:
         self.agreed = True
 
     async def _offset(self, member: Member) -> float | None:
-        """Return the offset of a node's clock from `boottime`, or None if it does not respond in time."""
+        """Return the offset of a node's clock from `elapsed`, or None if it does not respond in time."""
         runtime = self._runtime
-        began = self._local.boottime()
+        began = self.elapsed()
         if member.id == runtime.id:
             return self._own
         with suppress(CoterieError, TimeoutError):
             async with asyncio.timeout(_REQUEST_TIMEOUT_S):  # A slow delivery would make the reading useless.
                 time = await _TIME.ask_member(runtime, member, None, timeout_s=_REQUEST_TIMEOUT_S)
-            ended = self._local.boottime()
+            ended = self.elapsed()
             if ended - began <= 2 * _REQUEST_TIMEOUT_S:  # Otherwise this process was paused.
                 return _clamp(self._own, time - ended, time - began)
         return None

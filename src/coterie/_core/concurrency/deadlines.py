@@ -5,12 +5,15 @@ A deadline is an absolute time on the event loop's clock. It belongs to the curr
 so the clocks of different machines are never compared.
 """
 
-from collections.abc import Iterator
+import asyncio
+import math
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from datetime import timedelta
+from typing import cast
 
 from ..errors import InvalidArgument
-from ..ports.context import CURRENT, enter, is_detached, leave
+from ..ports.context import CURRENT, Call, enter, is_detached, leave
 from ..ranges import in_seconds
 from .synchronous import has_loop
 from .synchronous.presence import detached_time, join_only_app
@@ -29,15 +32,76 @@ def deadline(seconds: float | timedelta) -> Iterator[float]:
     if not 0 <= seconds < float("inf"):
         raise InvalidArgument(f"a deadline must be a finite number of seconds from now, got {seconds!r}")
     join_only_app()
-    until = _now() + seconds
-    here = CURRENT.get(None)
-    if here is not None and here.deadline is not None and here.deadline < until:
-        until = here.deadline
-    entered = enter(until)
+    entered = enter(_now() + seconds)
     try:
-        yield until
+        yield cast("float", entered[0].deadline)
     finally:
         leave(*entered)
+
+
+class StoppableTimer:
+    """The `timeout_s` of one attempt. Its clock stops while the attempt waits for its turn."""
+
+    def __init__(self, timeout_s: float) -> None:
+        self._time = asyncio.get_running_loop().time
+        self.deadline: float = self._time() + timeout_s
+        """When the attempt times out, unless the clock stops."""
+        self._own: dict[Call, float] = {}
+        """The calls of the attempt, each with the deadline that it has regardless of this timer."""
+        self._scope: asyncio.Timeout | None = None
+        self._stops = 0
+        self._stopped_at = 0.0
+
+    def follow(self, call: Call, outer: Call | None, deadline: float | None) -> None:
+        """Implement `AttemptTimer`."""
+        inherited = math.inf if outer is None else self._own.get(outer, outer.deadline or math.inf)
+        self._own[call] = inherited if deadline is None else min(inherited, deadline)
+        call.timer = self
+        self._update(call, self._own[call])
+
+    def forget(self, call: Call) -> None:
+        """Implement `AttemptTimer`."""
+        self._own.pop(call, None)
+
+    async def limit[T](self, work: Awaitable[T], late: Callable[[], Exception]) -> T:
+        """Return the result of `work`, or cancel it when the time is up, and raise `late()`."""
+        scope = asyncio.timeout_at(self.deadline)
+        try:
+            async with scope:
+                self._scope = scope
+                return await work
+        except TimeoutError as error:
+            if scope.expired():
+                raise late() from error.__context__  # The cancellation shows where `work` was waiting.
+            raise
+        finally:
+            self._scope = None
+            self._own.clear()
+
+    @contextmanager
+    def stopped(self) -> Iterator[None]:
+        """Stop the clock for as long as any `with` block of this method lasts."""
+        self._stops += 1
+        if self._stops == 1:
+            self._stopped_at = self._time()
+            self._update_all()
+        try:
+            yield
+        finally:
+            self._stops -= 1
+            if not self._stops:
+                self.deadline += self._time() - self._stopped_at
+                self._update_all()
+
+    def _update_all(self) -> None:
+        if self._scope is not None and not self._scope.expired():
+            self._scope.reschedule(None if self._stops else self.deadline)
+        for call, own in self._own.copy().items():  # A thread may be adding one.
+            self._update(call, own)
+
+    def _update(self, call: Call, own: float) -> None:
+        until = own if self._stops else min(own, self.deadline)
+        call.deadline = None if until == math.inf else until
 
 
 def remaining_s() -> float | None:

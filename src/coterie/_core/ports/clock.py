@@ -5,11 +5,17 @@ and this port. Measure durations with `monotonic`. `time` is only for display an
 use it to decide ordering or ownership.
 """
 
+import asyncio
 from typing import Protocol
 
 
 class Clock(Protocol):
     """A source of monotonic time, boot time and wall-clock time."""
+
+    @property
+    def skipped_s(self) -> float:
+        """How far a test has moved `time` forward. The other two clocks stay behind, so no lease expires."""
+        ...
 
     def monotonic(self) -> float:
         """Return seconds since an arbitrary moment. Never decreases; stops while the machine is suspended."""
@@ -28,4 +34,11 @@ class Clock(Protocol):
 
     async def sleep(self, seconds: float) -> None:
         """Return after `seconds` on the clock of the event loop."""
+        ...
+
+    async def wait(self, woken: asyncio.Event, seconds: float, *, due_at: float) -> None:
+        """Return when `woken` is set, or after `seconds`. The calling loop next has work at `due_at`.
+
+        A test that skips time stops at `due_at`, and sets `woken`.
+        """
         ...

@@ -179,6 +179,18 @@ class Attempt(Protocol):
         ...
 
 
+class AttemptTimer(Protocol):
+    """Keeps the deadlines of an attempt's calls up to date. See `concurrency/deadlines.py`."""
+
+    def follow(self, call: Call, outer: Call | None, deadline: float | None) -> None:
+        """Add a call that is nested in `outer`, and may have a `deadline` of its own."""
+        ...
+
+    def forget(self, call: Call) -> None:
+        """Remove a call that has ended."""
+        ...
+
+
 class Call(msgspec.Struct, eq=False):
     """The call that the current code is serving, or the root call of a node or connection.
 
@@ -207,6 +219,8 @@ class Call(msgspec.Struct, eq=False):
     """
     run: str = ""
     """The run that log records name, such as `checkout/order-7`."""
+    timer: AttemptTimer | None = None
+    """What moves `deadline`, if that comes from the `timeout_s` of a task or a step."""
 
     @property
     def principal(self) -> Principal | None:
@@ -239,19 +253,25 @@ def refuse_lost_context() -> None:
 
 
 def enter(deadline: float | None = None, key: str | None = None) -> tuple[Call, Token[Call]]:
-    """Enter a nested call with a different deadline or idempotency key. Pass the result to `leave`."""
+    """Enter a nested call with an earlier deadline or idempotency key. Pass the result to `leave`."""
     here = CURRENT.get(_NOWHERE)
-    until = here.deadline if deadline is None else deadline
+    until = here.deadline
+    if deadline is not None and (until is None or deadline < until):
+        until = deadline
     inner = Call(
         here.node, here.bindings, until, here.metadata, key or here.key, False, here.execution, here.work
     )
     inner.run = here.run
+    if here.timer is not None:
+        here.timer.follow(inner, here, deadline)
     return inner, CURRENT.set(inner)
 
 
 def leave(inner: Call, token: Token[Call]) -> None:
     """Leave a nested call from `enter`. If it may have had an effect, mark the outer call as `acted`."""
     CURRENT.reset(token)
+    if inner.timer is not None:
+        inner.timer.forget(inner)
     outer = CURRENT.get(None)
     if (inner.acted or inner.changing) and outer is not None:
         outer.acted = True

@@ -37,6 +37,8 @@ class Replayer:
         self.body: Body = make_body(details)
         self.is_past_pivot: bool = False
         """Whether a pivot step has succeeded."""
+        self.open_pivot: str = ""
+        """The name of the pivot for which the body waits after the last record, if any."""
         self.divergence: MustPark | None = None
         """Describes the first record that does not match the body. Once this is set, no call may begin."""
         self.mismatch: str = ""
@@ -71,6 +73,8 @@ class Replayer:
             self._match(position, record, detail)
             if not detail.until:  # Even if it does not match, so that later timers and their steps still may.
                 self.body.turn = turn + 1
+        steps = [call for call in self.body.open.values() if isinstance(call, StepCall)]
+        self.open_pivot = next((call.name for call in steps if call.pivot), "")
 
     @property
     def problem(self) -> MustPark | None:

@@ -31,7 +31,7 @@ from .keys import RunKeys
 from .local_worker import LocalWorker
 from .payloads import Payloads
 from .pollers import Pollers
-from .queues import TICKS, Queue, run_queues_of
+from .queues import MIN_PER_S, TICKS, Queue, run_queues_of
 from .state import RunRecord, StoredRun
 from .storage import RunStorage
 from .table_storage import TableStorage, open_storage
@@ -80,6 +80,8 @@ class Runs:
         self.outboxes: list[StartOutbox] = []
         """One outbox for each of the application's SQL databases."""
         self.retention: Retention = Retention(self.store, kept_s(runtime.config))
+        self.starts_retention: Retention = Retention(self.store, 1 / MIN_PER_S)
+        """The leases for the entries that say how much of its rate a key has used."""
         self.other_retentions: dict[float, Retention] = {}
         """The leases for finished runs that have their own `keep_s`, by that value."""
         self.watches: int = 0

@@ -114,7 +114,7 @@ def error_of(run: RunRecord) -> RunError | None:
     if run.status is Status.RETRYING:  # See `format_error`.
         type_name, _, message = outcome.error.partition(": ")
     elif run.status is Status.PARKED:
-        type_name = "Parked"
+        type_name = outcome.error_type or "Parked"
         message = outcome.error
     elif outcome.cause is not None:
         type_name = outcome.cause.type_name

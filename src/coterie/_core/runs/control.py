@@ -1,4 +1,4 @@
-"""Cancels, terminates or deletes a run. None of this needs a node. For `retry`, see `tasks/recovery.py`."""
+"""Cancels, moves, terminates or deletes a run, without a node. For `retry`, see `tasks/recovery.py`."""
 
 import asyncio
 from contextlib import suppress
@@ -17,6 +17,7 @@ from . import transitions
 from .causes import Cause
 from .client import Runs, check_cleaned_up
 from .ending import end_run
+from .options import RunOptions
 from .stalls import RunStalls
 from .state import RunRecord, Status, encode
 from .writer import RunWriter
@@ -45,6 +46,31 @@ async def cancel(runs: Runs, path: str, step: Step = PLAIN, *, interrupt: bool =
         if interrupt:
             return transitions.interrupt(run, now=runs.clock.time(), cause=cause)
         return transitions.cancel(run, now=runs.clock.time(), cause=cause)
+
+    return await runs.update(path, change, step)
+
+
+async def reschedule(runs: Runs, path: str, step: Step = PLAIN, *, when: RunOptions) -> bool:
+    """Change when a run is due. Return False if it is due already, and is to begin now."""
+    now = await runs.clock.after(0)
+    begins_at = max(now, when.begins_at(now))
+
+    def change(run: RunRecord) -> RunRecord | None:
+        if run.status not in {Status.SCHEDULED, Status.QUEUED} or run.progress.began or run.is_being_undone:
+            raise Conflict(
+                f"the run {path} cannot be rescheduled, because it has begun or was cancelled",
+                hint="to end the backoff of a retrying run, use retry",
+            )
+        if run.status is Status.QUEUED and begins_at == now:
+            return None
+        if run.ownership.has_slot:
+            raise Conflict(f"the run {path} cannot be rescheduled, because it has been given its slot")
+        moved = transitions.reschedule(run, begins_at=begins_at)
+        if 0 < moved.request.expires < begins_at:
+            raise Conflict(
+                f"the run {path} would expire before that time", hint="cancel it, and start another"
+            )
+        return transitions.wake(moved, at=now) if begins_at == now else moved
 
     return await runs.update(path, change, step)
 

@@ -31,6 +31,7 @@ class Limits(msgspec.Struct, frozen=True, omit_defaults=True):
     per_key: int | None = None
     per_node: int | None = None
     per_s: float | None = None
+    per_key_per_s: float | None = None
 
     @classmethod
     def of(cls, queue: Queue) -> Limits:
@@ -38,15 +39,16 @@ class Limits(msgspec.Struct, frozen=True, omit_defaults=True):
         per_s = None
         if queue.rate is not None:
             per_s = queue.rate.rate
-        return cls(queue.concurrency, queue.per_key, queue.per_node, per_s)
+        return cls(queue.concurrency, queue.per_key, queue.per_node, per_s, queue.per_key_per_s)
 
     def updated(self, changes: Limits) -> Limits:
         """Return these limits with those that `changes` sets."""
         return msgspec.structs.replace(self, **msgspec.to_builtins(changes))
 
-    def as_queue(self, name: str) -> Queue:
-        """Return a queue with these limits. Raises `InvalidConfiguration` if one is out of range."""
-        return Queue(name, self.concurrency, self.per_key, self.per_s, self.per_node)
+    def applied_to(self, queue: Queue) -> Queue:
+        """Return the queue with these limits. Raises `InvalidConfiguration` if one is out of range."""
+        limits = msgspec.structs.asdict(Limits.of(queue).updated(self))
+        return Queue(queue.name, **limits, release_while_waiting=queue.release_while_waiting)
 
 
 class Controls(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -66,7 +68,7 @@ class Controls(msgspec.Struct, frozen=True, omit_defaults=True):
         changes = self.limits.get(queue.name)
         if changes is None:
             return queue
-        return Limits.of(queue).updated(changes).as_queue(queue.name)
+        return changes.applied_to(queue)
 
 
 _decode = record_decoder(Controls, "the controls of the queues")

@@ -11,8 +11,9 @@ class MustPark(BaseException):
 class AwaitsFix(MustPark):
     """Parks a run whose body has failed, instead of undoing it. See `RunOutcome.failed_calls`."""
 
-    def __init__(self, message: str, failed_calls: tuple[str, ...]) -> None:
+    def __init__(self, message: str, failed_calls: tuple[str, ...], error_type: str) -> None:
         super().__init__(message)
+        self.error_type: str = error_type
         self.failed_calls: tuple[str, ...] = failed_calls
 
 

@@ -80,6 +80,18 @@ class RunKeys:
         """Return the key of the entry that holds a queue's round-robin and rate limit state."""
         return f"{self.unwatched}served/{queue}"
 
+    def key_limits(self, queue: str) -> str:
+        """Return the key prefix of the limits that single keys of a queue have."""
+        return f"{self.unwatched}keys/{queue}/limits/"
+
+    def changed_keys(self, queue: str) -> str:
+        """Return the key prefix of the entries which tell the table's claims of changed limits."""
+        return f"{self.unwatched}keys/{queue}/unseen/"
+
+    def key_starts(self, queue: str) -> str:
+        """Return the key prefix of the entries that say how much of its rate each key has used."""
+        return f"{self.unwatched}starts/{queue}/"
+
     def shutdown(self, member: str) -> str:
         """Return the key that marks a node as having been told to stop while it worked on runs."""
         return f"{self.unwatched}shutdown/{member}"

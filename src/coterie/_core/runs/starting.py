@@ -12,6 +12,7 @@ from typing import Protocol
 import msgspec
 
 from ..concurrency.background import backoff_s
+from ..concurrency.synchronous import Presence
 from ..effects import PLAIN, Step
 from ..errors import Conflict, KeyReused
 from ..maps.draft import Draft
@@ -42,6 +43,9 @@ class _Definition(Protocol):
     keep_s: float | None
     has_body: bool
 
+    @property
+    def presence(self) -> Presence: ...
+
 
 class Start(msgspec.Struct, frozen=True):
     """A request to start a run."""
@@ -71,6 +75,8 @@ class Start(msgspec.Struct, frozen=True):
     """Whether nobody will send the id again, although the same outbox row may be applied twice."""
     receipt: str = ""
     """Identifies a start in an outbox that its sender may send again. See `sql/resends.py`."""
+    expires_s: float | None = None
+    """The seconds from which an outbox has computed the time in `options.expires`."""
 
     @property
     def identity(self) -> tuple[object, ...]:
@@ -307,6 +313,7 @@ def new_record(
         expires=expires,
         has_remote_parent=start.has_remote_parent,
         keeps_id=keeps_id,
+        expires_s=options.expires if isinstance(options.expires, (int, float)) else start.expires_s,
         has_history_limit=workflow.has_body and start.chunk is None,
     )
     queue = ""

@@ -10,9 +10,10 @@ from collections.abc import AsyncGenerator, Mapping
 from typing import NamedTuple, Protocol
 
 from ..cluster.clock import ClusterClock
-from ..ports.run_table import ErrorGroup, Tally
+from ..ports.run_table import ErrorGroup, KeyBacklog, Tally
 from ..ports.store import Commit
 from .filters import Filter
+from .queues import Queue
 from .ready_queues import ReadyQueue
 from .state import RunRecord, Status
 
@@ -67,6 +68,22 @@ class Slot(NamedTuple):
     """The path of the run that the slot is borrowed from, if any."""
 
 
+class Occupancy(Protocol):
+    """How the slots of a queue count against its limits. `admission.py` has the rules. Keys are quoted."""
+
+    async def shares(self) -> int:
+        """Return how much of `concurrency` is taken."""
+        ...
+
+    async def of_key(self, key: str) -> int:
+        """Return how much of a key's limit is taken."""
+        ...
+
+    async def key_to_lend(self, lender: str) -> str | None:
+        """Return the key of the run with this path, if it has a slot that it has not lent."""
+        ...
+
+
 class RunStorage(Protocol):
     """The runs of one app."""
 
@@ -104,12 +121,16 @@ class RunStorage(Protocol):
         """Return a lower bound on how many runs were queued behind `run` after `since`, and still are."""
         ...
 
-    async def slots(self, queue: str) -> Mapping[str, Slot]:
-        """Return the occupied slots of a queue, by the path of their run."""
+    async def slots(self, queue: str, limit: int = PAGE) -> Mapping[str, Slot]:
+        """Return up to `limit` occupied slots of a queue, by the path of their run."""
         ...
 
-    async def count_slots(self, queue: str) -> int:
-        """Return how many slots of a queue are occupied."""
+    async def occupancy(self, queue: Queue, now: float, *, of_keys: bool = False) -> Occupancy:
+        """Return how the slots of a queue count. Read it before the queued runs. `of_key` needs `of_keys`."""
+        ...
+
+    async def key_backlogs(self, queue: str, limit: int) -> list[KeyBacklog]:
+        """Return the quoted keys with the most runs that are queued for a slot, in that order."""
         ...
 
     def find(self, wanted: Filter, page_size: int = PAGE) -> AsyncGenerator[list[RunRecord]]:

@@ -28,7 +28,7 @@ from ..cluster.timers import timer_key
 from ..codec import PLAIN_PAYLOADS, PayloadHook
 from ..errors import Conflict
 from ..ports.fingerprints import MAX_FINGERPRINTS, fingerprint_of
-from ..ports.run_table import ErrorGroup, Tally, is_run_key
+from ..ports.run_table import ErrorGroup, KeyBacklog, Tally, is_run_key
 from ..ports.store import ABSENT, Check, Commit, Entry, Put, Store
 from ..storage.names import quoted
 from ..storage.reading import pages, read_all
@@ -36,9 +36,10 @@ from .columns import error_of
 from .encoding import decode_readable, encode_run
 from .filters import Cursor, Filter
 from .keys import RunKeys
+from .queues import Queue
 from .ready_queues import Need, ReadyQueue, rank_of
 from .state import LATEST, ON_TIMER, RunRecord, Status
-from .storage import FIRST_PAGE, PAGE, Assignment, Counts, Front, Slot, Successes, TimedRun
+from .storage import FIRST_PAGE, PAGE, Assignment, Counts, Front, Occupancy, Slot, Successes, TimedRun
 
 _log = logging.getLogger("coterie.workflows")
 
@@ -82,6 +83,40 @@ def _merge_into(groups: dict[tuple[str, ...], ErrorGroup], new: ErrorGroup) -> N
         group.has_other_messages |= new.message != group.message
         group.message = min(group.message, new.message)
         group.latest = max(group.latest, new.latest)
+
+
+def _slots_in(entries: Sequence[Entry], prefix: str) -> dict[str, Slot]:
+    slots = {}
+    for entry in entries:
+        key, workflow, id_, *lender = entry.key.removeprefix(prefix).split("/")
+        slots[f"{workflow}/{id_}"] = Slot(key, "/".join(lender))
+    return slots
+
+
+class _Occupancy:
+    """An `Occupancy` that knows all slots. If `running` is given, only the runs with those paths work."""
+
+    def __init__(self, slots: Mapping[str, Slot], held_keys: Sequence[str], running: set[str] | None) -> None:
+        self._slots = slots
+        self._running = running
+        self._lenders = {slot.lender for slot in slots.values()}
+        self._by_key = Counter(held_keys)
+        self._by_key.update(
+            slot.key
+            for slot in slots.values()
+            if slot.lender not in slots or slots[slot.lender].key != slot.key
+        )
+
+    async def shares(self) -> int:
+        if self._running is not None:
+            return len((self._running & self._slots.keys()) - self._lenders)
+        return sum(slot.lender not in self._slots for slot in self._slots.values())
+
+    async def of_key(self, key: str) -> int:
+        return self._by_key[key]
+
+    async def key_to_lend(self, lender: str) -> str | None:
+        return self._slots[lender].key if lender in self._slots and lender not in self._lenders else None
 
 
 class StoreStorage:
@@ -225,9 +260,9 @@ class StoreStorage:
         entries = await read_all(self._store, f"{self._owned}{owner}/")
         return [Assignment(path_in_index(entry.key), bool(entry.value)) for entry in entries]
 
-    async def ready_queues(self) -> list[ReadyQueue]:
-        """Return the ready queues that have runs."""
-        return [ReadyQueue.decode(name) for name in await self._segments_under(self._ready)]
+    async def ready_queues(self, prefix: str = "") -> list[ReadyQueue]:
+        """Return the ready queues that have runs, and whose names begin with `prefix`."""
+        return [ReadyQueue.decode(prefix + name) for name in await self._segments_under(self._ready + prefix)]
 
     async def _segments_under(self, prefix: str) -> list[str]:
         """Return the distinct segments that follow `prefix`. This costs one read for each, plus one."""
@@ -263,22 +298,26 @@ class StoreStorage:
         page = await self._store.scan(prefix, after=f"{prefix}{since:017.6f}", limit=limit)
         return len(page.entries)
 
-    async def slots(self, queue: str) -> Mapping[str, Slot]:
+    async def slots(self, queue: str, limit: int = PAGE) -> Mapping[str, Slot]:
         prefix = f"{self._root}slot/{queue}/"
-        slots = {}
-        for entry in await read_all(self._store, prefix):
-            key, workflow, id_, *lender = entry.key.removeprefix(prefix).split("/")
-            slots[f"{workflow}/{id_}"] = Slot(key, "/".join(lender))
-        return slots
+        return _slots_in((await self._store.scan(prefix, limit=limit)).entries, prefix)
 
-    async def held_keys(self, queue: str, now: float) -> set[str]:
+    async def occupancy(self, queue: Queue, now: float, *, of_keys: bool = False) -> Occupancy:
+        prefix = f"{self._root}slot/{queue.name}/"
+        slots = _slots_in(await read_all(self._store, prefix), prefix)
+        running = None
+        if queue._limits_work:
+            running = {path_in_index(entry.key) for entry in await read_all(self._store, self._owned)}
+        return _Occupancy(slots, await self._held_keys(queue.name, now) if of_keys else (), running)
+
+    async def _held_keys(self, queue: str, now: float) -> list[str]:
         """Return the quoted keys that retrying tasks hold. Read them between the slots and the ready runs."""
         prefix = f"{self._root}held/{queue}/"
-        keys = set()
+        keys = []
         for entry in await read_all(self._store, prefix):
             [holder] = _timed_runs([entry])
             if holder.time > now - _OVERDUE_S or await self._is_current(entry, holder.path):
-                keys.add(first_segment(entry.key, prefix))
+                keys.append(first_segment(entry.key, prefix))
         return keys
 
     async def _is_current(self, index: Entry, path: str) -> bool:
@@ -291,8 +330,16 @@ class StoreStorage:
             await self._store.commit(Commit(deletes=(index.key,), checks=(Check(index.key, index.version),)))
         return False
 
-    async def count_slots(self, queue: str) -> int:
-        return len(await self.slots(queue))
+    async def key_backlogs(self, queue: str, limit: int) -> list[KeyBacklog]:
+        counts = Counter[str]()
+        oldest: dict[str, float] = {}
+        async for entries in pages(self._store, self.in_ready_queue(ReadyQueue(Need.SLOT, queue))):
+            for _, key, time, _, _ in (entry.key.rsplit("/", 4) for entry in entries):
+                if key:
+                    counts[key] += 1
+                    oldest[key] = min(float(time), oldest.get(key, LATEST))
+            await asyncio.sleep(0)  # An embedded engine never yields.
+        return [KeyBacklog(key, count, oldest[key]) for key, count in counts.most_common(limit)]
 
     # Searching. No index has the runs in the order of their start, so a search reads all candidates.
 

@@ -21,6 +21,7 @@ class ScheduleBlock(Block):
     def __init__(self, runtime: Runtime) -> None:
         super().__init__(runtime)
         self._background = Background(runtime.ports.entropy.random, longest_pause_s=10.0)
+        self._runners: list[ScheduleRunner | StoredRunners] = []
 
     @classmethod
     def requires(cls, app: Declarations) -> Iterable[Requirement]:
@@ -29,11 +30,17 @@ class ScheduleBlock(Block):
 
     async def run(self) -> None:
         for schedule in self.runtime.app.declared(Schedule).values():
-            self._background.run(
-                f"the schedule of {schedule.name!r}", ScheduleRunner(schedule, self.runtime).run
-            )
+            self._start(f"the schedule of {schedule.name!r}", ScheduleRunner(schedule, self.runtime))
         for stored in self.runtime.app.declared(Schedules).values():
-            self._background.run(repr(stored), StoredRunners(stored._target, self.runtime).run)
+            self._start(repr(stored), StoredRunners(stored._target, self.runtime))
+
+    def _start(self, name: str, runner: ScheduleRunner | StoredRunners) -> None:
+        self._runners.append(runner)
+        self._background.run(name, runner.run)
+
+    async def is_idle(self) -> bool:
+        """See `ScheduleRunner.is_idle`."""
+        return all([await runner.is_idle() for runner in self._runners])
 
     async def retire(self) -> None:
         await self._background.stop()

@@ -54,7 +54,7 @@ class ScheduleRunner:
         self._schedule = schedule
         self._runtime = runtime
         self._clock = runtime.bindings[ClusterClock]
-        self._boottime = runtime.ports.clock.boottime
+        self._elapsed = self._clock.elapsed
         self._key = schedule._key(runtime.app.name)
         self._longest_sleep_s = longest_sleep_s
         self._turn = turn or nullcontext()
@@ -65,7 +65,8 @@ class ScheduleRunner:
         self._known_at = 0.0
         self._known_since_s = 0.0
         self._followed = False
-        self._up_since_s: float | None = self._boottime()
+        self._is_waiting = False
+        self._up_since_s: float | None = self._elapsed()
         """None once the record has had this node's times, so that two releases do not keep rewriting it."""
 
     async def run(self) -> None:
@@ -113,7 +114,7 @@ class ScheduleRunner:
         """Cache the record, and note on a monotonic clock when this node learned of the latest decision."""
         self._record = record
         self._version = version
-        self._changed_at = self._boottime()
+        self._changed_at = self._elapsed()
         if record is not None and has_times_of(self._schedule._timing, record):
             self._up_since_s = None
         if record is not None and record.at != self._known_at:
@@ -132,9 +133,9 @@ class ScheduleRunner:
         if isinstance(action, Wait):
             left_s = self._longest_sleep_s
             if ended != record:
-                left_s -= self._boottime() - self._changed_at
+                left_s -= self._elapsed() - self._changed_at
             if left_s > 0:
-                await wait_at_most(self._changed, min(max(action.until - now, 0.001), left_s))
+                await self._wait(min(max(action.until - now, 0.001), left_s), action)
                 return
         if record is None or record.node != self._runtime.name:
             await wait_at_most(self._changed, _STAGGER_S * self._runtime.ports.entropy.random())
@@ -142,6 +143,21 @@ class ScheduleRunner:
             blocked = None if self._changed.is_set() else await self._advance()
         if blocked is not None:
             await self._wait_until_unblocked(*blocked)
+
+    async def _wait(self, seconds: float, wait: Wait) -> None:
+        self._is_waiting = True
+        try:
+            await self._clock.wait(self._changed, seconds, due_at=wait.until)
+        finally:
+            self._is_waiting = False
+
+    async def is_idle(self) -> bool:
+        """Return whether the runner knows the stored record, and only waits. This is for tests."""
+        if not self._runtime.bindings[Runs].controls.schedules_may_tick.is_set():
+            return True
+        return self._is_waiting and self._version == version_of(
+            await self._runtime.ports.store.get(self._key)
+        )
 
     async def _advance(self) -> tuple[ScheduleRecord, Wait] | None:
         """Commit the decision that follows from the current time and the state of the runs.
@@ -161,7 +177,7 @@ class ScheduleRunner:
                 record = record.with_ticks(await self._schedule._draft_tick(draft, action.tick))
         assert record is not None  # noqa: S101 - a schedule without one is decided at once
         if isinstance(action, Wait) and stored and _open_runs(record) == _open_runs(stored):
-            self._changed_at = self._boottime()
+            self._changed_at = self._elapsed()
             return record, action
         draft.expected[self._key] = version
         draft.put(self._key, ENCODER.encode(record))
@@ -185,11 +201,11 @@ class ScheduleRunner:
         active = next((run for run in record.runs if run.is_active), None)
         wait_s = max(wait.until - now, 0.001)
         if active is None:
-            await wait_at_most(self._changed, min(wait_s, _POLL_S))
+            await self._wait(min(wait_s, _POLL_S), wait)
             return
         ending = asyncio.create_task(self._wake_when_finished(active))
         try:
-            await wait_at_most(self._changed, min(wait_s, self._longest_sleep_s))
+            await self._wait(min(wait_s, self._longest_sleep_s), wait)
         finally:
             await cancel_and_wait([ending])
 
@@ -213,9 +229,9 @@ class ScheduleRunner:
             record,
             now=now,
             node=self._runtime.name,
-            known_s=self._boottime() - self._known_since_s,
+            known_s=self._elapsed() - self._known_since_s,
             followed=self._followed,
-            up_since=None if self._up_since_s is None else now - (self._boottime() - self._up_since_s),
+            up_since=None if self._up_since_s is None else now - (self._elapsed() - self._up_since_s),
         )
 
 

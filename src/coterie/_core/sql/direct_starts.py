@@ -102,7 +102,7 @@ class DirectStarts:
         return Insertion.UNANNOUNCED
 
     def _record_for(self, start: Start) -> RunRecord:
-        now = self._clock.time()
+        now = self._clock.time() + start.workflow.presence.skipped_s
         begins_at = start.options.begins_at(now)
         expires = start.options.expires_at(max(now, begins_at))
         arguments = self._payload_hook.encode(start.arguments)

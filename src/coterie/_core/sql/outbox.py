@@ -59,6 +59,8 @@ class _Start(msgspec.Struct, frozen=True, tag="start"):
     is_generated: bool = False
     """Whether nobody will send the id again."""
     receipt: str = ""
+    expires_s: float | None = None
+    """See `Start.expires_s`."""
 
 
 class _Signal(msgspec.Struct, frozen=True, tag="signal"):
@@ -118,15 +120,17 @@ def checked_start(
 def of_start(hook: PayloadHook, start: Start) -> OutboxRow:
     """Return the row that starts a run."""
     options = start.options
-    now = datetime.fromtimestamp(SystemClock().time(), UTC)
+    now = datetime.fromtimestamp(SystemClock().time() + start.workflow.presence.skipped_s, UTC)
     at = now + timedelta(seconds=options.after_s) if options.after_s else options.at
     expires = options.expires
+    expires_s = None
     if isinstance(expires, (int, float)) and not options.debounce_s:
-        expires = max(now, at or now) + timedelta(seconds=expires)
+        expires_s = expires
+        expires = max(now, at or now) + timedelta(seconds=expires_s)
     content = _Start(
         start.arguments, start.message, start.id, at, "" if options.queue is None else options.queue.name,
         options.key, options.priority, options.attributes, options.timeout_s, expires, options.unique,
-        options.debounce_s, options.longest_s, start.is_unique, start.receipt,
+        options.debounce_s, options.longest_s, start.is_unique, start.receipt, expires_s,
     )  # fmt: skip
     return _row(hook, start.workflow.name, content, start.path, f"start {start.path}")
 
@@ -251,9 +255,12 @@ def _stage_start(draft: Draft, workflow: DeclaredWorkflow[..., Any], start: _Sta
     message = chosen.pop("message")
     is_generated = chosen.pop("is_generated")
     receipt = chosen.pop("receipt")
+    expires_s = chosen.pop("expires_s")
     given = asdict(workflow.arguments.decode(arguments))
     run = workflow.to_start((), given, RunOptions(**chosen), message, start.id)
     # Decoding drops the searchable arguments of a Celery task.
-    run = replace(run, arguments=arguments, has_generated_id=is_generated, receipt=receipt)
+    run = replace(
+        run, arguments=arguments, has_generated_id=is_generated, receipt=receipt, expires_s=expires_s
+    )
     defer_as_caller(draft, partial(_draft_start_once, workflow.runs(), start=run))
     return Handle(workflow, start.id)

@@ -3,6 +3,7 @@
 import asyncio
 import time
 from collections.abc import Callable
+from contextlib import suppress
 
 # macOS has no CLOCK_BOOTTIME. Its CLOCK_MONOTONIC, unlike `time.monotonic`, advances during suspend.
 _BOOTTIME = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
@@ -14,6 +15,7 @@ class SystemClock:
     __slots__ = ("monotonic",)
 
     monotonic: Callable[[], float]
+    skipped_s = 0.0
 
     def __init__(self) -> None:
         # Calling the function directly is faster than a method. It is looked up here, not at import, because
@@ -28,3 +30,8 @@ class SystemClock:
 
     async def sleep(self, seconds: float) -> None:
         await asyncio.sleep(seconds)
+
+    async def wait(self, woken: asyncio.Event, seconds: float, *, due_at: float) -> None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                await woken.wait()

@@ -1,5 +1,6 @@
 """The block that lets a node or a connection start and control runs. Nodes also have a `Worker`."""
 
+import math
 import sys
 from collections.abc import Iterable, Mapping
 from typing import Any
@@ -13,12 +14,14 @@ from ..ports.store import Entry
 from ..ports.usage import Usage
 from ..processes import WorkerProgram, Workers
 from ..replay.definition import Definitions
+from ..runs.admission import obstacles_of_queued
 from ..runs.client import Runs, kept_s
 from ..runs.encoding import decode_readable
 from ..runs.expiry import usual_retention_s
 from ..runs.filters import Filter
+from ..runs.key_limits import StoredKeyLimits
 from ..runs.keys import RunKeys
-from ..runs.queues import OwnDeclarations
+from ..runs.queues import KeysOfQueues, OwnDeclarations
 from ..runs.search import due_runs
 from ..runs.state import Status
 from ..telemetry import WorkKind
@@ -69,7 +72,8 @@ class WorkflowBlock(Block):
         for definition in definitions.values():
             definition.check_types()
         runtime.bindings[Definitions] = Definitions(definitions)
-        runtime.bindings[Runs] = Runs(runtime)
+        runtime.bindings[Runs] = runs = Runs(runtime)
+        runtime.bindings[KeysOfQueues] = StoredKeyLimits(runs)
         jobs = [
             each.job
             for each in definitions.values()
@@ -99,8 +103,13 @@ class WorkflowBlock(Block):
     async def unfinished(self) -> Iterable[str]:
         runs = self.runtime.bindings[Runs]
         paths = [timer.path for timer in await due_runs(runs, await runs.clock.now(), limit=1)]
-        paths.extend(front.oldest.path for front in await runs.storage.fronts(limit=1))
         for owner in await runs.storage.owners():
             paths.extend(run.path for run in (await runs.storage.owned_by(owner))[:1])
         retrying = await runs.storage.count(Filter(statuses=(Status.RETRYING,)))
-        return [f"the run {path}" for path in paths] + [f"the retry of {task}" for task, _ in retrying]
+        queued = [front.oldest.path for front in await runs.storage.fronts(limit=1)]
+        if queued and not paths and not retrying:  # A paused key, or a run that waits, may hold them back.
+            found = await obstacles_of_queued(runs)
+            queued = [run.path for run, each in found if each is None or each.until < math.inf][:1]
+        return [f"the run {path}" for path in (*paths, *queued)] + [
+            f"the retry of {task}" for task, _ in retrying
+        ]

@@ -80,7 +80,8 @@ class StaleLinks:
             parent = above.run
             if not await self._is_step_of(above, link, child.path):
                 has_replaced_a_run = parent.is_child and parent.request.created > child.request.created
-                return stored.run.request.parent if parent.progress.retries or has_replaced_a_run else None
+                if parent.progress.retries or has_replaced_a_run:
+                    return stored.run.request.parent
             child = parent
         return None
 

@@ -14,6 +14,7 @@ from typing import Any, Protocol
 import msgspec
 
 from ..codec import ENCODER, UNENCODABLE, Codec, codec_for
+from ..concurrency.synchronous import Presence
 from ..effects.error_registry import ErrorRegistry
 from ..effects.retry import Retry
 from ..errors import InvalidArgument, TooLarge
@@ -55,6 +56,7 @@ class _Task(Protocol):
     retry: Retry | None
     timeout_s: float | None
     errors: ErrorRegistry
+    presence: Presence
 
     @property
     def result(self) -> Codec[Any]: ...
@@ -78,6 +80,7 @@ class Chunks(WorkflowDefinition[..., Outcomes[Any]]):
         chunk.__annotations__ = {"inputs": task.inputs.type, "return": Outcomes[result]}
         super().__init__(task.base, chunk, version)
         self.pool: str = task.pool
+        self.presence: Presence = task.presence
         self._task, self._parameter = task, parameter
         retry = task.retry or Retry()
         self._retry = msgspec.structs.replace(retry, attempts=retry.attempts or _ATTEMPTS)

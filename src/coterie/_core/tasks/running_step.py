@@ -3,11 +3,13 @@
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable
+from contextlib import AbstractAsyncContextManager
 from typing import Protocol
 
 import msgspec
 
 from ..codec import text_digest
+from ..concurrency.deadlines import StoppableTimer
 from ..effects import Execution, Failed
 from ..effects.stalls import Blockage, MayStall
 from ..errors import Diverged, Outcome, Parked
@@ -102,6 +104,10 @@ class RunOfStep(Protocol):
         """Let the step at `position` sleep. If the run is unloaded meanwhile, the step begins again."""
         ...
 
+    def waiting_for_turn(self, step: RunningStep) -> AbstractAsyncContextManager[None]:
+        """Let a step wait without using its `timeout_s`, as for the permit of a rate limit."""
+        ...
+
 
 class RunningStep(msgspec.Struct, frozen=True):
     """The step that the running code belongs to. `key` is unique to the step, or to its undo."""
@@ -112,6 +118,7 @@ class RunningStep(msgspec.Struct, frozen=True):
     attempt: int = 1
     execution: Execution | None = None
     """The execution of the current attempt, which knows whether the function has returned or failed."""
+    timer: StoppableTimer | None = None
 
     def inputs(self) -> object:
         """See `HasInputs`."""

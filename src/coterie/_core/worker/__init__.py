@@ -2,7 +2,7 @@
 
 `worker.py` puts these parts together:
 
-    a fetcher   finds queued runs in the Store or the table, within `capacity`, `prefetch` and `queue_limits`
+    a fetcher   finds queued runs in the Store or the table, within `capacity`, `prefetch` and `turns`
     claimer     makes this node their owner, and starts a `RunExecutor` for each
     scheduler   queues runs when their timers are due, and times runs out
     rescuer     queues the runs of nodes that have died

@@ -93,7 +93,8 @@ class ChildStep(StepKind):
         runs = step.run.writer.runs
         queue = self._template.options.queue
         lender = ""
-        if queue is not None and runs.queue_in_force(queue.name)._has_limits:
+        # Any key may have a limit of its own.
+        if queue is not None and (self._template.options.key or runs.queue_in_force(queue.name)._has_limits):
             lender = step.run.record.lenders.get(queue.name, "")
         return AwaitedChild(path, step.key + CHILD, lender, self._template.workflow.has_body)
 

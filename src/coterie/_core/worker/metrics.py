@@ -128,7 +128,8 @@ class BacklogSampler:
                 sample.queued[name] = min(sample.queued.get(name, 0) + front.runs, _MAX_QUEUED)
                 sample.lag_s[name] = max(sample.lag_s.get(name, 0.0), now - front.oldest.time)
         for name in self._concurrencies():
-            sample.slots[name] = await runs.storage.count_slots(name)
+            occupancy = await runs.storage.occupancy(runs.queue_in_force(name), now)
+            sample.slots[name] = await occupancy.shares()
         return sample
 
     def _concurrencies(self) -> dict[str, int]:

@@ -7,18 +7,22 @@ for after a run has failed, see `tasks/recovery.py`.
 import logging
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Protocol
+from typing import Literal, Protocol
 
 from ..cluster.claims import Lost
+from ..cluster.releases import all_nodes_understand
 from ..effects import Again, Execution, RetryPolicy, is_outage
 from ..effects.error_registry import drop_tracebacks
 from ..errors import CoterieError, Diverged, RemoteError
 from ..replay.commands import StepCall
 from ..runs import transitions
 from ..runs.causes import FailedAttempt
+from ..runs.client import Runs
 from ..runs.delays import Delay
 from ..runs.exceptions import MustPark, RunSuspended
-from ..runs.state import RunRecord
+from ..runs.key_limits import read_key_limits
+from ..runs.queues import TICKS
+from ..runs.state import Routing, RunRecord
 from ..tasks.running_step import StepKind
 from ..telemetry.logs import unexpected
 from .owned_run import OwnedRun
@@ -137,8 +141,7 @@ async def _store_backoff(
     await owned.runs.runtime.supervisor.postpone(execution, verdict)
     until = await owned.runs.clock.after(verdict.pause_s)
     next_attempt = owned.writer.run.progress.generation + verdict.tries.failures + 1
-    queue = owned.runs.queues.get(owned.writer.run.routing.queue)
-    keeps = "nothing" if queue is None else queue._kept_in_backoff
+    keeps = await owned.writer.retry_outages(partial(_kept_in_backoff, owned.runs, owned.writer.run.routing))
 
     def wait(run: RunRecord) -> RunRecord:
         for attempt in history:
@@ -146,3 +149,23 @@ async def _store_backoff(
         return transitions.back_off(run, until=until, next_attempt=next_attempt, error=error, keeps=keeps)
 
     await owned.writer.apply(wait)
+
+
+async def _kept_in_backoff(runs: Runs, routing: Routing) -> Literal["nothing", "key", "slot"]:
+    """Return what a task keeps until its retry. If its key has one slot, no later run may overtake it."""
+    if not routing.queue:
+        return "nothing"
+    queue = runs.queue_in_force(routing.queue)
+    if queue is TICKS:
+        return "slot"
+    own = await read_key_limits(runs, queue.name, routing.key)
+    if (own.concurrency or queue.per_key) != 1:
+        return "nothing"
+    # An older node sees only slots. Keeping one costs the other keys nothing, unless they share a limit.
+    if (
+        queue.concurrency is None
+        and queue.rate is None
+        and not await all_nodes_understand(runs.runtime, "0.6")
+    ):
+        return "slot"
+    return "key"

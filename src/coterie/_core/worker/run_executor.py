@@ -9,6 +9,7 @@ from ..effects.error_registry import cut_traceback, drop_tracebacks
 from ..errors import Parked
 from ..ports.context import CURRENT, Call, own_context
 from ..runs import transitions
+from ..runs.causes import Cause
 from ..runs.ending import park_run
 from ..runs.exceptions import AwaitsFix, MustPark, RunSuspended
 from ..runs.state import Status, StoredRun
@@ -144,6 +145,7 @@ class RunExecutor:
         park = partial(
             transitions.park,
             error=reason,
+            error_type=error.error_type if isinstance(error, AwaitsFix) else self._type_of(origin),
             mismatch=mismatch,
             traceback=self._traceback_of(origin),
             failed_calls=failed_calls,
@@ -155,6 +157,9 @@ class RunExecutor:
             _log.warning("%s", text)
         else:
             await report_failure(self._runtime, writer.run, 1, text, origin or Parked(text))
+
+    def _type_of(self, error: BaseException | None) -> str:
+        return "" if error is None else Cause.of(self.owned.runs.errors.to_failure(error)).type_name
 
     def _traceback_of(self, error: BaseException | None) -> str:
         if error is None:

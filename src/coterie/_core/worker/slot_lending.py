@@ -10,6 +10,7 @@ from ..concurrency.background import Background
 from ..errors import Conflict
 from ..ports.context import current
 from ..runs import transitions
+from ..runs.admission import Admission
 from ..runs.client import Runs
 from ..runs.queues import Queue
 from ..runs.ready_queues import Need, ReadyQueue
@@ -17,7 +18,6 @@ from ..runs.state import Status, StoredRun
 from ..storage.commits import joined
 from ..tasks.running_step import RunningStep
 from .capacity import Capacity
-from .queue_limits import Slots
 
 _RETRY_S = 1.0
 """The interval at which a run retries lending its slot while the loan is not possible."""
@@ -90,11 +90,12 @@ class SlotLender:
         runs = self._runs
         if stored.run.status is not Status.QUEUED or ReadyQueue.of(stored.run).need is not Need.SLOT:
             return False
-        slots = Slots(runs, runs.queue_in_force(queue.name))
-        if not await slots.may_lend(runs.clock.time(), lender, stored.run):
+        admission = Admission(runs, runs.queue_in_force(queue.name))
+        await admission.read(runs.clock.time(), for_a_loan=True)
+        if not await admission.may_lend(lender, stored.run):
             return False
         borrower = transitions.borrow_slot(stored.run, lender=lender)
         change = runs.storage.change(stored.run, stored.version, borrower)
-        await runs.store.commit(joined(change, slots.grant_to([stored])))
+        await runs.store.commit(joined(change, await admission.grant_to([stored.run])))
         runs.hints.announce(borrower)
         return True

@@ -9,12 +9,11 @@ import asyncio
 import enum
 import itertools
 import math
-from contextlib import suppress
 from functools import partial
 from typing import NoReturn
 
 from ..concurrency.background import wait_at_most
-from ..errors import Conflict
+from ..errors import Conflict, LeaseLost
 from ..replay.definition import Definitions
 from ..runs.client import Runs
 from ..runs.expiry import has_timed_out, time_out
@@ -26,15 +25,15 @@ from ..runs.store_storage import StoreStorage, first_segment, path_in_index
 from .active_runs import ActiveRuns
 from .capacity import Capacity
 from .claimer import Claimer
-from .queue_limits import Slots
 from .rescuer import Rescuer
 from .routing import Router
+from .turns import Turns
 from .work_sharing import for_each, shares
 
 _MAX_CLAIMS_PER_COMMIT = 20
 """How many runs one commit claims from a queue with slots, if the engine allows that many keys."""
-_KEYS_PER_RUN = 6
-"""The keys in a claim with a slot: the record and the slot, a check of each, and two index entries."""
+_KEYS_PER_RUN = 7
+"""The keys in a claim with a slot: the record and the slot, a check of each, two index entries, a rate."""
 _HEAD_START_S = 0.05
 """How long the node that should check a queue first is left alone with it, to avoid conflicts."""
 _BACKOFF_PER_NODE_S = 0.125
@@ -159,8 +158,12 @@ class StoreFetcher:
                 self._runs.hints.offer_to_others(ready)
 
     async def _serve(self, ready: ReadyQueue) -> None:
-        if ready.need is Need.SLOT:
-            has_moved = await self._fetch_with_slots(ready)
+        limits_work = bool(ready.queue) and self._runs.queue_in_force(ready.queue)._limits_work
+        if limits_work and ready.need is Need.SLOT:  # The runs that have begun get the free shares first.
+            for resuming in await self._storage.ready_queues(ReadyQueue(Need.ROOM, ready.queue).encode()):
+                await self._fetch_within_limits(resuming)
+        if limits_work or ready.need is Need.SLOT:
+            has_moved = await self._fetch_within_limits(ready)
         else:
             has_moved = await self._fetch_oldest(ready)
         if has_moved:
@@ -205,21 +208,21 @@ class StoreFetcher:
         await self._claimer.claim([found])
         return True
 
-    async def _fetch_with_slots(self, ready: ReadyQueue) -> bool:
+    async def _fetch_within_limits(self, ready: ReadyQueue) -> bool:
         clock = self._runs.clock
-        slots = Slots(self._runs, self._runs.queue_in_force(ready.queue))
+        turns = Turns(self._runs, self._runs.queue_in_force(ready.queue))
         per_commit = min(
             _MAX_CLAIMS_PER_COMMIT, (self._store.guarantees.max_commit_keys - 2) // _KEYS_PER_RUN
         )
         has_moved = False
-        while len(slots.passed_over) < PAGE and not has_moved:
+        while len(turns.passed_over) < PAGE and not has_moved:
             if self._room_in(ready) <= 0:
                 self._schedule_check(ready)
                 return False
-            indexes = await self._next_in_queue(ready, slots, min(per_commit, self._room_in(ready)))
+            indexes = await self._next_in_queue(ready, turns, min(per_commit, self._room_in(ready)))
             if not indexes:
-                if slots.free_at != math.inf:
-                    self._schedule_check(ready, max(1e-3, slots.free_at - clock.time()))
+                if turns.free_at != math.inf:
+                    self._schedule_check(ready, max(1e-3, turns.free_at - clock.time()))
                 return False
             chosen: list[StoredRun] = []
             results = await for_each(partial(self._read, ready), indexes)
@@ -227,7 +230,7 @@ class StoreFetcher:
                 if found is _Unclaimed.MOVED:
                     has_moved = True
                 if not isinstance(found, StoredRun):
-                    slots.passed_over.add(index)
+                    turns.passed_over.add(index)
                 elif self._capacity.fits(found.run, besides=[each.run for each in chosen]):
                     chosen.append(found)
                 else:  # The next run is a task whose pool is full on this node.
@@ -236,21 +239,30 @@ class StoreFetcher:
                         return has_moved
                     break
             if chosen:
-                with suppress(Conflict):  # Another node was quicker, or a run was cancelled.
-                    await self._claimer.claim(chosen, slots.grant_to(chosen))
+                await self._claim(chosen, turns)
                 has_moved = True
         if has_moved:
             self._schedule_check(ready)
         return has_moved
 
-    async def _next_in_queue(self, ready: ReadyQueue, slots: Slots, most: int) -> list[str]:
+    async def _claim(self, chosen: list[StoredRun], turns: Turns) -> None:
+        try:
+            await self._claimer.claim(chosen, await turns.admission.grant_to([each.run for each in chosen]))
+        except Conflict:  # Another node was quicker, or a run was cancelled.
+            pass
+        except LeaseLost:
+            self._runs.starts_retention.forget()
+
+    async def _next_in_queue(self, ready: ReadyQueue, turns: Turns, most: int) -> list[str]:
         """Return the index entries to claim next. In a queue without limits, each node chooses other ones."""
         runs = self._runs
         prefix = self._storage.in_ready_queue(ready)
+        if ready.need is Need.ROOM:
+            return await turns.next_to_resume(prefix, runs.clock.time(), most)
         nodes = runs.hints.nodes_serving(ready, "")
         if runs.queue_in_force(ready.queue)._has_limits or len(nodes) <= 1:
-            return await slots.next(prefix, runs.clock.time(), most)
-        indexes = await slots.next(prefix, runs.clock.time(), min(PAGE, most * len(nodes)))
+            return await turns.next(prefix, runs.clock.time(), most)
+        indexes = await turns.next(prefix, runs.clock.time(), min(PAGE, most * len(nodes)))
         if not indexes:
             return []
         # Among the runs with the highest priority and no key, any may go first.

@@ -61,6 +61,10 @@ class Waits:
         """For how long no wait for a child has begun or ended."""
         self._may_leave_children = False
         self._suspension: _Suspension | None = None
+        queue = self._writer.run.routing.queue
+        self._has_share = bool(queue) and owned.runs.queue_in_force(queue)._limits_work
+        """Whether the run has a share of its queue's `concurrency` only for as long as it is on a node."""
+        self._max_idle_s = _CHECK_S if self._has_share else _MAX_IDLE_S
 
     # Timers.
 
@@ -95,7 +99,7 @@ class Waits:
         if seconds:
             detail = StepDetail(until - seconds, until=until, delay_s=seconds)
             self._writer.add(position, StepRecord(call.name, b"", encode(detail)))
-        if may_suspend and seconds > _MAX_IDLE_S:  # One commit stores the deadline and suspends the run.
+        if may_suspend and seconds > self._max_idle_s:  # One commit stores the deadline and suspends the run.
             await self._writer.apply(partial(transitions.suspend, until=until))
             raise RunSuspended
         await self._writer.save()
@@ -110,7 +114,7 @@ class Waits:
         if call.timeout_s is not None:
             until = await self.deadline(call, call.timeout_s)
         await self._writer.save()
-        in_memory_until = min(until, self._clock.time() + _MAX_IDLE_S)
+        in_memory_until = min(until, self._clock.time() + self._max_idle_s)
         while True:
             # Take a number first, so that a pending signal wins over a timer that is already due.
             number = order.number(call.position)
@@ -220,6 +224,8 @@ class Waits:
         if self._capacity.is_crowded and quiet_s >= POLL_S:  # Its children would find no room.
             return True
         due_s = math.ceil(_CHECK_S + _QUIET_S_PER_RECORD * len(self._writer.records))
+        if self._has_share:
+            due_s = math.ceil(_CHECK_S)
         if quiet_s < due_s or (quiet_s - due_s) % POLL_S:
             return False
         with suppress(CoterieError):
@@ -252,7 +258,7 @@ class Waits:
         only_waits = len(waits) + len(children) == self._driver.branches
         if self._suspension is None and only_waits and (self._may_leave_children or not children):
             first = min(waits, default=_Wait(math.inf))
-            is_long = first.until - self._clock.time() > _MAX_IDLE_S
+            is_long = first.until - self._clock.time() > self._max_idle_s
             if is_long or (first.signal and self._driver.branches == 1):
                 self._suspension = _Suspension(tuple(waits), tuple(children))
         return self._suspension is not None or self._driver.is_halted

@@ -9,11 +9,14 @@ from typing import NoReturn, Protocol, cast
 
 from ..cluster.membership import MembershipBlock
 from ..concurrency.background import Background, cancel_and_wait
+from ..errors import Conflict, InvalidConfiguration
 from ..ports.context import CURRENT
 from ..replay.definition import Definitions
 from ..runs import transitions
 from ..runs.client import Runs
 from ..runs.hints import RUN_CHANGED, RUN_READY, TIMER_SET
+from ..runs.key_limits import check_enforceable
+from ..runs.queues import Queue
 from ..runs.ready_queues import ReadyQueue
 from ..runs.state import RunRecord
 from ..runs.store_storage import StoreStorage
@@ -58,6 +61,7 @@ class Worker:
     """Executes runs on this node."""
 
     def __init__(self, runs: Runs) -> None:
+        self._runs = runs
         self._runtime = runs.runtime
         self._controls = runs.controls
         self._background = Background(runs.entropy.random)
@@ -113,7 +117,18 @@ class Worker:
         membership.followers.append(self._scheduler.on_member_event)
         if runtime.ports.connected is None:  # A node that starts without its engine learns this by the watch.
             await self._controls.load()
+            await self._check_queues()
         self._controls.on_change = self._fetcher.recheck
+
+    async def _check_queues(self) -> None:
+        """Refuse to start with a limit that other nodes, or the engine's claims, would break."""
+        for queue in self._runtime.app.declared(Queue).values():
+            if queue.per_key_per_s or queue.release_while_waiting:
+                option = "per_key_per_s" if queue.per_key_per_s else "release_while_waiting"
+                try:
+                    await check_enforceable(self._runs, f"the option {option} of the queue {queue.name!r}")
+                except Conflict as error:
+                    raise InvalidConfiguration(error.message, hint=error.hint) from None
 
     def run(self) -> None:
         """Start the background loops that find work."""
@@ -221,6 +236,10 @@ class Worker:
 
     def check_queue(self, ready: ReadyQueue, workflow: str, first: str) -> None:
         self._fetcher.offer(ready, workflow, first)
+
+    def check_all_queues(self) -> None:
+        """Look for runs in every queue."""
+        self._fetcher.recheck()
 
     def check_timers(self) -> None:
         self._scheduler.wake()

@@ -12,16 +12,22 @@ from coterie._core.locks.leaders import LeaderFunction
 from coterie._core.runs.client import Runs
 from coterie._core.runs.controls import Controls, Limits
 from coterie._core.runs.filters import Filter
-from coterie._core.runs.queues import DEFAULT, Queue, served_as
+from coterie._core.runs.key_limits import check_enforceable, read_key_limits
+from coterie._core.runs.queues import DEFAULT, KeyLimits, KeysOfQueues, Queue, check_key_limits, served_as
 from coterie._core.runs.search import find_runs
 from coterie._core.runs.state import Status
 from coterie._core.tasks.block import definitions_of
 
+from .queue_keys import QueueKeys, describe_key_limits, keys_of
 from .registry import Cli, action, find_declared, query
 from .runs import runs_of
+from .values import CliLimit
 
 _All = Annotated[bool, Cli(help="All queues, and the schedules too.", audited=True)]
 _Slots = Annotated[int | None, Cli(metavar="N", audited=True)]
+_PerSecond = Annotated[float | None, Cli(metavar="N", audited=True)]
+_Key = Annotated[str | None, Cli(metavar="KEY", help="Only this key of the queue, such as one customer.")]
+_Shown = Annotated[int, msgspec.Meta(ge=0, le=500), Cli(metavar="N", default=5)]
 
 _FRONT = 1000
 """How many runs at the front of a queue are read to find the longest wait."""
@@ -39,6 +45,10 @@ class QueueSummary(msgspec.Struct, frozen=True):
     in_code: Limits
     changed: Limits
     """The limits that an operator has set. They replace those in the code."""
+    release_while_waiting: bool
+    slots_taken: int | None
+    """How much of `concurrency` is taken, also by runs that wait. None without that limit."""
+    keys: QueueKeys | None
 
 
 class QueueList(msgspec.Struct, frozen=True):
@@ -49,10 +59,14 @@ class QueueList(msgspec.Struct, frozen=True):
 
 
 @query("queues list")
-async def list_queues(runtime: Runtime) -> QueueList:
+async def list_queues(runtime: Runtime, *, keys: _Shown = 0) -> QueueList:
     """Show the queues: their backlog, whether they are paused, and their limits beside those in the code.
 
-    `default` stands for the runs without a queue.
+    `default` stands for the runs without a queue. Below the queues are their keys with the longest backlogs,
+    the runs that hold their slots, and their keys with limits of their own.
+
+    Options:
+        --keys: How many of each to show for a queue.
 
     Examples:
         coterie queues shop:app
@@ -70,17 +84,57 @@ async def list_queues(runtime: Runtime) -> QueueList:
         oldest_s[name] = max(oldest_s.get(name, 0.0), runs.clock.time() - front.oldest.time)
     queues = []
     for name in sorted(_known_names(runs, controls) | {name for name, _ in counts}):
+        declared = runs.queues.get(name)
         summary = QueueSummary(
             queue=name,
             paused=controls.is_paused(name),
             waiting=counts[name, Status.QUEUED],
             running=counts[name, Status.RUNNING],
             oldest_s=oldest_s.get(name),
-            in_code=Limits.of(runs.queues.get(name) or Queue(name)),
+            in_code=Limits.of(declared or Queue(name)),
             changed=controls.limits.get(name, Limits()),
+            release_while_waiting=declared is not None and declared.release_while_waiting,
+            slots_taken=await _slots_taken(runs, controls.applied_to(declared)) if declared else None,
+            keys=await keys_of(runs, name, limit=keys) if declared and keys else None,
         )
         queues.append(summary)
     return QueueList(controls.all_paused, queues)
+
+
+async def _slots_taken(runs: Runs, queue: Queue) -> int | None:
+    if queue.concurrency is None or queue.name == DEFAULT:
+        return None
+    occupancy = await runs.storage.occupancy(queue, runs.clock.time())
+    return await occupancy.shares()
+
+
+@query("queues keys")
+async def queue_keys(runtime: Runtime, name: str, *, after: str = "", limit: CliLimit = 50) -> QueueKeys:
+    """Show a queue's keys with the longest backlogs or with limits of their own, and who holds its slots.
+
+    Options:
+        --after KEY: List the keys with limits of their own that follow this one.
+
+    Examples:
+        coterie queues keys shop:app syncs
+    """
+    runs = runs_of(runtime)
+    return await keys_of(runs, (await _with_keys(runs, name)).name, after=after, limit=limit)
+
+
+async def _with_keys(runs: Runs, name: str) -> Queue:
+    """Return the queue of this name, whose runs may have keys."""
+    await _check_name(runs, name)
+    if name not in runs.queues:
+        raise InvalidArgument(
+            f"the runs of {name!r} have no keys, because no such queue is declared", hint="see `app.queue`"
+        )
+    return runs.queues[name]
+
+
+async def _change_key(runs: Runs, name: str, key: str, **changes: float | None) -> KeyLimits:
+    await runs.runtime.bindings[KeysOfQueues].change(await _with_keys(runs, name), key, **changes)
+    return await read_key_limits(runs, name, key)
 
 
 def describe_limits(in_code: Limits, changed: Limits) -> list[str]:
@@ -107,7 +161,9 @@ async def _check_name(runs: Runs, name: str) -> None:
     find_declared("queue", name, dict.fromkeys(known))
 
 
-def _check_one_of(name: str, *, all_: bool) -> None:
+def _check_one_of(name: str, key: str | None, *, all_: bool) -> None:
+    if all_ and key is not None:
+        raise InvalidArgument("--key needs the name of a queue, and not --all")
     if bool(name) == all_:
         raise InvalidArgument(
             "name one queue, or give --all", hint="`default` stands for the runs without a queue"
@@ -120,17 +176,22 @@ def _check_one_of(name: str, *, all_: bool) -> None:
     consequence="No further task or step begins. Those in progress finish, and new runs wait.",
     json="message",
 )
-async def pause_queue(runtime: Runtime, name: str = "", *, all_: _All = False) -> str:
+async def pause_queue(runtime: Runtime, name: str = "", *, key: _Key = None, all_: _All = False) -> str:
     """Pause a queue: no further task or step begins. Those in progress finish, and new runs wait.
 
     The pause is stored, and needs no node. So use --all on a restored backup before you start one.
+    With --key, no further run of that key gets a slot, and those that have one continue.
 
     Examples:
         coterie queues pause shop:app mail
+        coterie queues pause shop:app syncs --key acme
         coterie queues pause shop:app --all
     """
-    _check_one_of(name, all_=all_)
+    _check_one_of(name, key, all_=all_)
     runs = runs_of(runtime)
+    if key is not None:
+        await _change_key(runs, name, key, paused=True)
+        return f"Paused the key {key!r} of the queue {name!r}. Its runs that have a slot continue."
     if all_:
         await runs.controls.update(lambda controls: replace(controls, all_paused=True))
         return f"Paused all runs and schedules. This does not stop: {'; '.join(_not_paused(runtime))}."
@@ -158,15 +219,21 @@ def _not_paused(runtime: Runtime) -> list[str]:
 @action(
     "queues resume", title="Resume {name}?", consequence="The runs that have waited begin.", json="message"
 )
-async def resume_queue(runtime: Runtime, name: str = "", *, all_: _All = False) -> str:
+async def resume_queue(runtime: Runtime, name: str = "", *, key: _Key = None, all_: _All = False) -> str:
     """Resume a queue. --all undoes `pause --all`, and missed ticks then follow their schedule's policy.
 
     Examples:
         coterie queues resume shop:app mail
+        coterie queues resume shop:app syncs --key acme
         coterie queues resume shop:app --all
     """
-    _check_one_of(name, all_=all_)
+    _check_one_of(name, key, all_=all_)
     runs = runs_of(runtime)
+    if key is not None:
+        await _change_key(runs, name, key, paused=False)
+        if (await runs.controls.read()).is_paused(name):
+            return f"Resumed the key {key!r}, but the whole queue {name!r} is paused."
+        return f"Resumed the key {key!r} of the queue {name!r}."
     if all_:
         controls = await runs.controls.update(lambda controls: replace(controls, all_paused=False))
         if controls.paused:
@@ -199,7 +266,9 @@ async def set_queue(
     concurrency: _Slots = None,
     per_key: _Slots = None,
     per_node: _Slots = None,
-    per_s: Annotated[float | None, Cli(metavar="N", audited=True)] = None,
+    per_s: _PerSecond = None,
+    per_key_per_s: _PerSecond = None,
+    key: _Key = None,
     reset: Annotated[bool, Cli(audited=True)] = False,
 ) -> str:
     """Replace the limits of a queue until they are reset. Runs in progress are not interrupted.
@@ -207,24 +276,32 @@ async def set_queue(
     For the runs without a queue, only --concurrency and --per-node apply, and only to tasks. The nodes divide
     that concurrency among them, so it can be exceeded briefly when one joins or leaves.
 
+    With --key, --concurrency and --per-s limit that key, in place of the queue's limits for each key.
+
     Options:
         --concurrency: How many runs may be active in the whole cluster.
         --per-key: How many of them may have the same key.
         --per-node: How many runs one node may work on.
         --per-s: How many runs may start each second.
+        --per-key-per-s: How many of them may have the same key.
         --reset: Go back to the limits in the code.
 
     Examples:
         coterie queues set shop:app mail --concurrency 2
+        coterie queues set shop:app syncs --key acme --concurrency 4 --per-s 10
         coterie queues set shop:app mail --reset
     """
     runs = runs_of(runtime)
-    changes = Limits(concurrency, per_key, per_node, per_s)
+    changes = Limits(concurrency, per_key, per_node, per_s, per_key_per_s)
     has_limits = changes != Limits()
     if reset == has_limits:  # Both or neither.
         raise InvalidArgument("give either limits, such as --concurrency 2, or --reset")
+    if key is not None:
+        return await _set_key(runs, name, key, changes)
     await _check_name(runs, name)
     _check_limits(runtime, name, changes)
+    if per_key_per_s is not None:
+        await check_enforceable(runs, "--per-key-per-s")
 
     def change(controls: Controls) -> Controls:
         limits = dict(controls.limits)
@@ -241,12 +318,26 @@ async def set_queue(
     return f"The queue {name!r} now has {', '.join(described)}."
 
 
+async def _set_key(runs: Runs, name: str, key: str, changes: Limits) -> str:
+    """Change the limits that are given, or reset both if none is."""
+    if changes != Limits(concurrency=changes.concurrency, per_s=changes.per_s):
+        raise InvalidArgument("one key takes only --concurrency and --per-s")
+    check_key_limits(key, changes.concurrency, changes.per_s)
+    given = msgspec.to_builtins(changes) or {"concurrency": None, "per_s": None}
+    described = describe_key_limits(await _change_key(runs, name, key, **given))
+    return (
+        f"The key {key!r} of the queue {name!r} now has: {', '.join(described) or 'the limits of the queue'}."
+    )
+
+
 def _check_limits(runtime: Runtime, name: str, limits: Limits) -> None:
     try:
-        limits.as_queue(name)
+        limits.applied_to(Queue(name))
     except InvalidConfiguration as error:
         raise InvalidArgument(error.message, hint="to stop a queue, pause it") from None
-    if name == DEFAULT and name not in runtime.app.declared(Queue) and (limits.per_key or limits.per_s):
+    needs_queue = limits.per_key or limits.per_s or limits.per_key_per_s
+    if needs_queue and name == DEFAULT and name not in runtime.app.declared(Queue):
         raise InvalidArgument(
-            "--per-key and --per-s do not apply to runs without a queue", hint="declare a queue for them"
+            "--per-key, --per-s and --per-key-per-s do not apply to runs without a queue",
+            hint="declare a queue for them",
         )

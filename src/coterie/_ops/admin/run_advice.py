@@ -25,7 +25,7 @@ from .timeline import Inspection, TimelineStep, inspect_run
 
 
 class RunAction(msgspec.Struct, frozen=True):
-    """An action that an operator can take on a run: `retry`, `fork`, `cancel`, `terminate` or `signal`."""
+    """An action that an operator can take on a run. `action` is a command of `coterie runs`."""
 
     action: str
     effect: str
@@ -122,6 +122,8 @@ async def _ways_forward(runs: Runs, inspected: Inspection) -> list[RunAction]:
     elif run.status in {Status.PARKED, Status.FAILED}:
         point = _retry_point(inspected) if run.status is Status.PARKED else ""
         actions.append(_retry_action(runs, run, f"fix the cause, then retry it{point}"))
+    elif run.status is Status.SCHEDULED and not run.progress.began:
+        actions.append(RunAction("reschedule", "run it now"))
     elif run.status is Status.RETRYING or delay is not None:
         actions.append(_retry_action(runs, run, "make the next attempt now"))
     elif run.status is Status.WAITING and await read_stalls(runs, run):

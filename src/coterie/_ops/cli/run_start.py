@@ -4,6 +4,7 @@ import asyncio
 import json
 import sys
 from functools import partial
+from typing import Unpack
 
 from msgspec.structs import asdict
 
@@ -13,7 +14,7 @@ from coterie._core.kernel.runtime import Runtime
 from coterie._core.runs.state import Status
 from coterie._core.runs.watching import wait_until_settled
 
-from ..admin.run_changes import RunId, StartedRun, find_workflow, start_run
+from ..admin.run_changes import RunId, StartedRun, StartOptions, find_workflow, start_run
 from ..admin.run_details import RunDetail, run_values, show_run
 from ..admin.runs import runs_of
 from ..admin.values import Json
@@ -26,7 +27,13 @@ _CHECK_NODES_S = 1.0
 
 @command("runs start")
 def start(
-    program: CliProgram, name: str, arguments: Json = "{}", *, id_: RunId = "", wait: bool = False
+    program: CliProgram,
+    name: str,
+    arguments: Json = "{}",
+    *,
+    id_: RunId = "",
+    wait: bool = False,
+    **options: Unpack[StartOptions],
 ) -> None:
     """Start the task or workflow NAME, in its newest version unless NAME is like checkout@2.
 
@@ -39,17 +46,19 @@ def start(
     Examples:
         coterie runs start shop:app checkout '{"sku": "tea"}' --id order-7
         coterie runs start shop:app checkout@2 '{"sku": "tea"}' --wait
+        coterie runs start shop:app sync '{"customer": "acme"}' --key acme --attribute plan=pro
         coterie runs start shop:app checkout - --wait --json < order.json
     """
 
     async def begin(runtime: Runtime) -> StartedRun:
-        started = await start_run(runtime, name, arguments, id_=id_)
+        started = await start_run(runtime, name, arguments, id_=id_, **options)
         if not wait and not started.existed and not runs_of(runtime).nodes:
             _note_no_node(program)
         return started
 
     # The audit line is about the start, so it neither waits for the run nor depends on its outcome.
-    with audited("runs start", program.app.name, {"name": name, "id": id_}, program.config.log_format):
+    given = {"name": name, "id": id_, **{option: value for option, value in options.items() if value}}
+    with audited("runs start", program.app.name, given, program.config.log_format):
         if wait and find_workflow(program.app, name)._definition.keep_s == 0:
             raise InvalidArgument(
                 f"the task {name} keeps no results, because it has keep_s=0", hint="leave out --wait"

@@ -70,6 +70,7 @@ _MAX_MESSAGE = 80
 _ACTIONS = {
     "cancel": changes.cancel_runs,
     "fork": changes.fork_runs,
+    "reschedule": changes.reschedule_runs,
     "retry": changes.retry_runs,
     "signal": changes.signal_runs,
     "terminate": changes.terminate_runs,

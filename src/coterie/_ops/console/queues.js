@@ -5,20 +5,28 @@ import { h } from "./dom.js";
 import { tasksPanel, toRuns } from "./figures.js";
 import { duration, number, sum } from "./format.js";
 import { live } from "./live.js";
-import { address } from "./route.js";
+import { keyPanels } from "./queue_keys.js";
+import { address, param } from "./route.js";
 import { cli } from "./session.js";
-import { alarm, badge, faint, footer, heading, link, loaded, meter, panel, table } from "./widgets.js";
+import { alarm, badge, faint, footer, heading, link, loaded, meter, panel, pick, table } from "./widgets.js";
 import { missingWorkers } from "./workers.js";
 
 /** @import { Limits, QueueSummary } from "coterie-api" */
 
-const UNITS = { concurrency: "at once", per_node: "per node", per_key: "per key", per_s: "starts/s" };
+const UNITS = {
+  concurrency: "at once",
+  per_node: "per node",
+  per_key: "per key",
+  per_s: "starts/s",
+  per_key_per_s: "starts/s per key",
+};
 const LIMITS = /** @type {(keyof Limits)[]} */ (Object.keys(UNITS));
 const LABELS = {
   concurrency: "Runs at once, in the whole cluster",
   per_node: "Runs per node",
   per_key: "Runs per key",
   per_s: "Starts per second",
+  per_key_per_s: "Starts per second and key",
 };
 
 const queueList = () => live("list_queues", {}, { everyS: 4, later: true });
@@ -47,7 +55,8 @@ export function queues() {
     Running: number(sum(all, ({ running }) => running)),
     Paused: alarm("paused", all.filter(({ paused }) => paused).length),
   };
-  return [heading("Queues", figures), missingWorkers(), queuesPanel(), tasksPanel()];
+  const below = param("keys") ? keyPanels(param("keys")) : tasksPanel();
+  return [heading("Queues", figures), missingWorkers(), queuesPanel(), below];
 }
 
 function queuesPanel() {
@@ -67,13 +76,15 @@ function queuesPanel() {
         ["State", ({ paused }) => (paused ? badge("paused") : badge("running", "Active"))],
         ["Queued", ({ queue, waiting }) => toRuns(number(waiting), { queue, status: "queued" }), "numeric"],
         ["Oldest", ({ oldest_s }) => duration(oldest_s), "numeric"],
+        ["Running", ({ running }) => number(running), "numeric"],
         [
-          "Running",
-          (row) => [number(row.running), places(row) > 0 && ` of ${number(places(row))}`],
+          "Slots taken",
+          (row) => places(row) > 0 && `${number(taken(row))} of ${number(places(row))}`,
           "numeric",
         ],
-        ["Slots taken", (row) => places(row) > 0 && meter(row.running, places(row)), "wide"],
+        ["Load", (row) => places(row) > 0 && meter(taken(row), places(row)), "wide"],
         ["Limits", limits, "wrap"],
+        ["Keys", ({ queue }) => queue !== "default" && pick({ keys: queue, after: "" }, "Show keys")],
         ["Actions", (row) => actions(row, all_paused), "controls"],
       ]),
     ),
@@ -85,7 +96,10 @@ function queuesPanel() {
 const places = ({ changed, in_code }) => changed.concurrency ?? in_code.concurrency ?? 0;
 
 /** @param {QueueSummary} queue */
-function limits({ changed, in_code }) {
+const taken = ({ slots_taken, running }) => slots_taken ?? running;
+
+/** @param {QueueSummary} queue */
+function limits({ changed, in_code, release_while_waiting }) {
   const described = LIMITS.filter((name) => changed[name] ?? in_code[name]).map((name) => {
     if (!changed[name]) return `${number(in_code[name] ?? 0)} ${UNITS[name]}`;
     return [
@@ -93,6 +107,7 @@ function limits({ changed, in_code }) {
       faint(` (in the code: ${in_code[name] ?? "none"})`),
     ];
   });
+  if (release_while_waiting) described.push("released while waiting");
   return described.map((each, index) => [index > 0 && ", ", each]);
 }
 

@@ -49,6 +49,13 @@ function choiceButton(run, choice, primary) {
   if (action === "fork") {
     return actionButton(label, "fork_runs", { paths, from_step: "", id: "" }, { ...options, ...FORK });
   }
+  if (action === "reschedule") {
+    const change = { fields: { at: "New time: 30m or 2h from now, or 2027-01-31T09:00 in UTC" } };
+    return [
+      actionButton("Reschedule", "reschedule_runs", { paths, at: "1h" }, change),
+      actionButton("Run now", "reschedule_runs", { paths }, { ...options, title: `Run ${run.run} now?` }),
+    ];
+  }
   const verb = /** @type {"retry" | "cancel" | "terminate"} */ (action);
   return actionButton(label, `${verb}_runs`, option ? { paths, [option]: true } : { paths }, options);
 }

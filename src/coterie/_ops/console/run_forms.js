@@ -46,6 +46,13 @@ function formButton(label, open, primary) {
 
 export const startButton = () => formButton([icon("plus"), "Start run"], openStart, false);
 
+/** A line without a value is passed on, so that the node refuses it. @param {string} text */
+function attributesIn(text) {
+  const lines = text.split("\n").filter((line) => line.trim());
+  const pairs = lines.map((line) => line.split("="));
+  return Object.fromEntries(pairs.map(([name, ...value]) => [name.trim(), value.join("=").trim()]));
+}
+
 /** @param {RunForms} forms */
 function openStart({ starts }) {
   if (!starts.length) return announce("This app has no task that can be started from here.");
@@ -53,19 +60,30 @@ function openStart({ starts }) {
   // The id is chosen here, so that sending the form again cannot start a second run.
   const random = [...crypto.getRandomValues(new Uint8Array(12))].map((n) => n.toString(16).padStart(2, "0"));
   const generatedId = random.join("");
-  let id = "";
-  const oninput = withValue((text) => {
-    id = text.trim();
-    redraw();
-  });
-  const idField = () => h("input", { oninput, placeholder: "Random", autocomplete: "off" });
+  const typed = { id: "", key: "", attributes: "" };
+  /** @param {keyof typeof typed} name @param {string} label @param {string} placeholder */
+  function field(name, label, placeholder) {
+    const oninput = withValue((text) => {
+      typed[name] = text;
+      redraw();
+    });
+    const element = name === "attributes" ? "textarea" : "input";
+    return h("label", { key: name }, label, h(element, { oninput, placeholder, autocomplete: "off" }));
+  }
   /** @type {import("./actions.js").Editor} */
   const editor = {
-    draw: () => [choice.draw("Task", "Arguments"), h("label", { key: "id" }, "Run id", idField())],
+    draw: () => [
+      choice.draw("Task", "Arguments"),
+      field("id", "Run id", "Random"),
+      field("key", "Key in its queue", "None"),
+      field("attributes", "Attributes", "name=value, one on each line"),
+    ],
     args: (how) => ({
       name: choice.chosen.name,
       arguments: choice.chosen.form.toJson(how),
-      id: id || generatedId,
+      id: typed.id.trim() || generatedId,
+      key: typed.key,
+      attributes: attributesIn(typed.attributes),
     }),
   };
   confirm(

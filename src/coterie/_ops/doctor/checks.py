@@ -247,6 +247,12 @@ CHECKS = DoctorChecks({
         "slots.",
         causes=_WAITING,
     ),
+    "queue_full_of_waits": DoctorCheck(
+        "warning", "workflows", "coterie queues TARGET",
+        "A run keeps its share of `concurrency` while it waits for a signal, a timer or a child. To limit "
+        "only the runs that work, declare the queue with `release_while_waiting=True`.",
+        causes=_WAITING,
+    ),
     "backlog": DoctorCheck(
         "warning", "workflows", "coterie queues TARGET",
         "Tasks arrive faster than they end. Add nodes, raise `threads` or `processes`, or move bulk work "

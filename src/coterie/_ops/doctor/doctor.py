@@ -37,9 +37,9 @@ from ..admin.registry import query
 from ..admin.workers import unserved_queues
 from ..reports.health import HEALTH
 from .api_keys import expiring_keys
-from .backlogs import backlogs
+from .backlogs import LAG_S, backlogs
 from .checks import Finding
-from .diagnosis import LAG_S, MAX_COUNTED, Facts, diagnose
+from .diagnosis import MAX_COUNTED, Facts, diagnose
 
 _ENGINE_TIMEOUT_S = 5.0
 

@@ -72,6 +72,7 @@ _HEAVY = frozenset(
         "list_children",
         "list_queues",
         "list_runs",
+        "queue_keys",
         "run_chart",
         "run_errors",
         "run_overview",

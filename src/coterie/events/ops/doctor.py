@@ -10,8 +10,9 @@ import msgspec
 from coterie._core.cluster.node_requests import TIMEOUT_S
 from coterie._core.kernel.runtime import Runtime
 from coterie._ops.admin.text import counted, span
+from coterie._ops.doctor.backlogs import LAG_S
 from coterie._ops.doctor.checks import ENGINE_DOWN, DoctorCheck, DoctorChecks, Finding
-from coterie._ops.doctor.diagnosis import LAG_S, MAX_COUNTED, Facts, at_least
+from coterie._ops.doctor.diagnosis import MAX_COUNTED, Facts, at_least
 from coterie.errors import CoterieError
 
 from ..external.brokers import Brokers

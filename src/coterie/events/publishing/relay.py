@@ -23,7 +23,6 @@ from msgspec.structs import replace
 from coterie._core.cluster.clock import ClusterClock
 from coterie._core.cluster.timers import Timers
 from coterie._core.codec.records import record_decoder
-from coterie._core.concurrency.background import wait_at_most
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.ports.log import Record, Stored
 from coterie._core.ports.store import Commit, Entry, Put
@@ -147,7 +146,8 @@ class TopicRelay:
                 self._trim_at = now + min(_TRIM_S, self._topic.retention_s)
                 await self._trim()
             due_in_s = next_due - self._cluster_clock.time()
-            await wait_at_most(self._woken, min(_TRIM_S, max(0.0, due_in_s), self._trim_at - now))
+            wait_s = min(_TRIM_S, max(0.0, due_in_s), self._trim_at - now)
+            await self._clock.wait(self._woken, wait_s, due_at=next_due)
             if self._woken.is_set() or (next_due < math.inf and next_due <= await self._cluster_clock.now()):
                 return
 

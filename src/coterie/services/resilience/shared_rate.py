@@ -10,7 +10,7 @@ as measured by the clock that is furthest ahead. A node whose clock is behind wa
 
 import asyncio
 from collections import OrderedDict
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from typing import Literal
 
 import msgspec
@@ -93,8 +93,9 @@ class SharedRate(Synchronous):
     async def acquire(self, key: str = "", *, units: int = 1) -> None:
         """Take a permit for `units` of the rate limit for `key`.
 
-        A task or a step waits for its permit, until its timeout or its cancellation. Other code, such as a
-        request, a handler or an actor, gets `RateLimited` instead. Its `retry_after_s` says when to return.
+        A task or a step waits for its permit, which uses no attempt and none of its `timeout_s`. The wait
+        ends if the run is cancelled or times out. Other code, such as a request, a handler or an actor, gets
+        `RateLimited` instead. Its `retry_after_s` says when to return.
 
         Each attempt needs a permit of its own, because it calls the limited system again. So code that is
         retried waits for a new permit where an earlier attempt got one.
@@ -183,24 +184,29 @@ class RateBinding:
         waits_for = f"the rate limit {self._limit.name!r}"
         rate = self._limit.rate
         detail = f"no permit is free: the limit is {rate.rate:g} per {rate.per:g} s"
-        with waiting_on(waits_for), blockage().set(waits_for, detail):
-            await within(self._wait(key, units), current().deadline, late)
-
-    async def _wait(self, key: str, units: int) -> None:
         batch = self._batch_of(key)
-        if not batch.queue.locked():
-            with suppress(RateLimited):
-                await self.acquire(key, units)
-                return
+        step = current().work
+        with waiting_on(waits_for), blockage().set(waits_for, detail):
+            if not batch.queue.locked():
+                with suppress(RateLimited):
+                    await within(self.acquire(key, units), current().deadline, late)
+                    return
+            async with step.run.waiting_for_turn(step) if isinstance(step, RunningStep) else nullcontext():
+                await within(self._wait_in_line(batch, key, units), current().deadline, late)
+
+    async def _wait_in_line(self, batch: _Batch, key: str, units: int) -> None:
         # Only the first in the queue asks, so a thousand waiters cost no more than one.
         async with batch.queue:
             while True:
                 try:
                     await self.acquire(key, units)
                 except RateLimited as refusal:
-                    await asyncio.sleep(refusal.retry_after_s or self._limit.rate.interval_s)
+                    await self._clock.sleep(refusal.retry_after_s or self._limit.rate.interval_s)
                 else:
                     return
+
+    def _elapsed(self) -> float:
+        return self._clock.monotonic() + self._clock.skipped_s
 
     async def _take(self, key: str, units: int) -> None:
         batch = self._batch_of(key)
@@ -213,7 +219,7 @@ class RateBinding:
                 return
             if self._spend(batch, units):  # Another call has taken a batch meanwhile.
                 return
-            now = self._clock.monotonic()
+            now = self._elapsed()
             wait_s = batch.refused_until - now
             if wait_s <= 0:
                 wait_s = await self._fetch(key, batch, units)
@@ -238,7 +244,7 @@ class RateBinding:
     def _spend(self, batch: _Batch, units: int) -> bool:
         if batch.units < units:
             return False
-        if self._clock.monotonic() - batch.since > _HOLD_S:
+        if self._elapsed() - batch.since > _HOLD_S:
             batch.units = 0.0
             batch.next_size = 1
             return False
@@ -257,7 +263,7 @@ class RateBinding:
             batch.outage = error
             self._decide_unsure(error)
             return 0.0
-        now = self._clock.monotonic()
+        now = self._elapsed()
         if not granted:
             # If even one unit is refused, so is any larger request.
             batch.refused_until = now + wait_s if units == 1 else 0.0

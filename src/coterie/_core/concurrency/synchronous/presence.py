@@ -13,6 +13,7 @@ from weakref import WeakSet
 from msgspec.structs import replace
 
 from ...errors import NotRunning
+from ...ports.clock import Clock
 from ...ports.context import CURRENT, Call, is_detached
 from ..native import new_loop, start_thread
 from ..threads import ProgramThreads, end_idle_threads
@@ -72,6 +73,12 @@ class Presence:
         self._connection = ExitStack()
         self._users = 0
         _ALL.add(self)
+
+    @property
+    def skipped_s(self) -> float:
+        """How far the app's test cluster, if it has one, has skipped ahead."""
+        clock = self.tested[-1].bindings.get(Clock) if self.tested else None
+        return 0.0 if clock is None else clock.skipped_s
 
     def adopt[T](self, handle: T) -> T:
         """Bind the `.sync` of `handle`, if it has one, to this app, and return `handle`."""

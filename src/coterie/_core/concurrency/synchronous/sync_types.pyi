@@ -26,7 +26,7 @@ from coterie._core.maps.strong_map import MapChange
 from coterie._core.maps.values import Item
 from coterie._core.node.status import NodeStatus
 from coterie._core.runs.filters import RunFilter
-from coterie._core.runs.queues import Queue
+from coterie._core.runs.queues import KeyLimits, Queue
 from coterie._core.runs.state import Status
 from coterie._core.schedules.policy import SchedulePolicy, TickRecord, Unparking
 from coterie._core.tasks.batch import Progress
@@ -224,6 +224,9 @@ class BlockingSchedules[*Ts](_Form):
         tz: str | ZoneInfo = "UTC",
         every_s: float | timedelta | None = None,
         policy: SchedulePolicy | None = None,
+        key: str = "",
+        attributes: Mapping[str, str] = ...,
+        replace: bool = False,
     ) -> BlockingStoredSchedule:
         """Add a schedule that starts the workflow with `args`."""
     def get(self, id: str) -> BlockingStoredSchedule:
@@ -277,6 +280,16 @@ class BlockingReadWriteLock(_Form):
     @property
     def write(self) -> BlockingLockable: ...
 
+class BlockingQueue(_Form):
+    def limit_key(self, key: str, *, concurrency: int | None = None, per_s: float | None = None) -> None:
+        """Give one key its own limits, in place of any earlier ones. They are stored, and need no node."""
+    def pause_key(self, key: str) -> None:
+        """Give no further run of a key a slot, until `resume_key`. The runs that have a slot continue."""
+    def resume_key(self, key: str) -> None:
+        """Let the runs of a paused key begin. Its limits stay as they were."""
+    def key_limits(self, key: str) -> KeyLimits:
+        """Return what `limit_key` and `pause_key` have stored for a key."""
+
 class BlockingQuery[R](_Form):
     def report(self, value: R) -> None:
         """Set the answer from inside a step, and store it now. That costs one commit."""
@@ -318,6 +331,8 @@ class BlockingHandle[R](_Form):
         """Return the run's current status without waiting. Raises `NotFound` if there is no such run."""
     def cancel(self, *, interrupt: bool = False) -> None:
         """Cancel the run and undo its steps. Does nothing if it has ended or is already being undone."""
+    def reschedule(self, *, after_s: float | timedelta = 0.0, at: datetime | None = None) -> None:
+        """Change when a run that has not begun is due. By default, it is due now."""
     def terminate(self) -> None:
         """End the run without undoing anything: the last resort if it can neither finish nor be cancelled."""
     def signal[A](self, signal: Signal[A], value: A, *, id: str = "") -> None:

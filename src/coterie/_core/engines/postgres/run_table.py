@@ -17,6 +17,7 @@ from ...ports.run_table import (
     ConnectionLimit,
     ErrorGroup,
     GroupFront,
+    KeyBacklog,
     OldReplica,
     OldTransaction,
     OwnedRow,
@@ -35,7 +36,7 @@ from .database import AdHocQuery, PostgresDatabase
 from .operations import ClaimOperation
 from .poller import Poller
 from .run_search import COUNT_UP_TO, LATEST, SAMPLE, Search
-from .scripts import in_schema
+from .scripts import KEY_LIMITS_REVISION, in_schema
 from .store import PostgresStore
 
 _CLAIMED = """
@@ -67,9 +68,33 @@ _OWNERS = "SELECT DISTINCT owner FROM coterie.run_rows WHERE app = $1 AND owner 
 _OWNED = """
 SELECT key, note, error_type IS NOT NULL FROM coterie.run_rows WHERE app = $1 AND owner = $2 ORDER BY key
 """
-_SLOTS = "SELECT key, queue_key, lender FROM coterie.run_rows WHERE app = $1 AND queue = $2 AND has_slot"
-_COUNT_SLOTS = """
-SELECT count(*) FROM coterie.run_rows WHERE app = $1 AND queue = $2 AND has_slot AND status <> 'retrying'
+_SLOTS = """
+SELECT key, queue_key, lender FROM coterie.run_rows
+WHERE app = $1 AND queue = $2 AND has_slot AND status <> 'retrying' LIMIT $3
+"""
+# These three count as the claims in runs.sql do.
+_COUNT_SHARES = """
+SELECT count(*) FROM coterie.run_rows s
+WHERE app = $1 AND queue = $2 AND has_slot AND (status <> 'retrying' OR lender IS NOT NULL)
+  AND (SELECT has_slot FROM coterie.run_rows WHERE key = s.lender) IS NOT true
+"""
+_COUNT_RUNNING = """
+SELECT count(*) FROM coterie.run_rows s
+WHERE status = 'running' AND app = $1 AND created IS NOT NULL AND queue = $2 AND coalesce(has_slot, false)
+  AND (SELECT true FROM coterie.run_rows WHERE lender = s.key LIMIT 1) IS NULL
+"""
+_COUNT_OF_KEY = """
+SELECT count(*) FROM coterie.run_rows s WHERE app = $1 AND queue = $2 AND queue_key = $3 AND has_slot
+  AND (SELECT has_slot AND queue_key = $3 FROM coterie.run_rows WHERE key = s.lender) IS NOT true
+"""
+_KEY_TO_LEND = """
+SELECT queue_key FROM coterie.run_rows WHERE key = $3 AND queue = $2 AND coalesce(has_slot, false)
+  AND NOT EXISTS (SELECT FROM coterie.run_rows WHERE app = $1 AND queue = $2 AND has_slot AND lender = $3)
+"""
+_KEY_BACKLOGS = """
+SELECT queue_key, count(*), min(sort_at) FROM coterie.run_rows
+WHERE app = $1 AND ready >= $2 AND ready < $3 AND queue_key <> ''
+GROUP BY queue_key ORDER BY count(*) DESC, queue_key LIMIT $4
 """
 _TALLY = """
 SELECT coalesce(sum(inputs), 0), coalesce(sum(failed_inputs), 0) FROM coterie.run_rows
@@ -192,12 +217,27 @@ class PostgresRunTable:
     async def owned_by(self, app: str, owner: str) -> list[OwnedRow]:
         return [OwnedRow(*row) for row in await self._database.query(_OWNED, app, owner)]
 
-    async def slots(self, app: str, queue: str) -> list[SlotRow]:
-        return [SlotRow(*row) for row in await self._database.query(_SLOTS, app, queue)]
+    async def slots(self, app: str, queue: str, *, limit: int) -> list[SlotRow]:
+        return [SlotRow(*row) for row in await self._database.query(_SLOTS, app, queue, limit)]
 
-    async def count_slots(self, app: str, queue: str) -> int:
-        [[count]] = await self._database.query(_COUNT_SLOTS, app, queue)
+    async def count_shares(self, app: str, queue: str, *, only_running: bool) -> int:
+        [[count]] = await self._database.query(_COUNT_RUNNING if only_running else _COUNT_SHARES, app, queue)
         return int(count)
+
+    async def count_slots_of_key(self, app: str, queue: str, queue_key: str) -> int:
+        [[count]] = await self._database.query(_COUNT_OF_KEY, app, queue, queue_key)
+        return int(count)
+
+    async def key_to_lend(self, app: str, queue: str, lender: str) -> str | None:
+        return next((key for (key,) in await self._database.query(_KEY_TO_LEND, app, queue, lender)), None)
+
+    async def key_backlogs(self, app: str, prefix: str, *, limit: int) -> list[KeyBacklog]:
+        rows = await self._search(_KEY_BACKLOGS, app, prefix, prefix_upper_bound(prefix), limit)
+        return [KeyBacklog(*row) for row in rows]
+
+    async def has_key_limits(self) -> bool:
+        [[revision]] = await self._database.query("SELECT routines FROM coterie.meta")
+        return bool(revision >= KEY_LIMITS_REVISION)
 
     async def find(self, wanted: RowFilter, *, limit: int) -> list[RunRow]:
         if wanted.top_level:

@@ -22,3 +22,14 @@ CREATE TABLE IF NOT EXISTS coterie.full_keys (
 CREATE INDEX IF NOT EXISTS full_keys_turn ON coterie.full_keys (app, queue, slots, ready, rank, queue_key);
 
 ALTER TABLE coterie.run_rows ADD COLUMN IF NOT EXISTS has_parent boolean;
+
+CREATE TABLE IF NOT EXISTS coterie.key_timers (
+  app text COLLATE "C",
+  queue text COLLATE "C",
+  queue_key text COLLATE "C",
+  has_own_rate boolean NOT NULL,
+  due_at float8 NOT NULL,
+  PRIMARY KEY (app, queue, queue_key)
+) WITH (vacuum_index_cleanup = on, autovacuum_vacuum_scale_factor = 0.005);
+CREATE INDEX IF NOT EXISTS key_timers_due ON coterie.key_timers (app, queue, has_own_rate, due_at);
+CREATE INDEX CONCURRENTLY IF NOT EXISTS run_rows_lender ON coterie.run_rows (lender) WHERE lender IS NOT NULL;

@@ -19,7 +19,7 @@ CREATE TABLE coterie.meta (
   format int NOT NULL,
   routines int NOT NULL DEFAULT 0
 );
-INSERT INTO coterie.meta VALUES (true, 10, 7);
+INSERT INTO coterie.meta VALUES (true, 10, 8);
 
 
 -- Sessions: the recorded response of each batch of writes. See record_answer in routines/common.sql.
@@ -191,6 +191,7 @@ CREATE INDEX run_rows_ready ON coterie.run_rows (app, ready, rank, queue_key, so
 CREATE INDEX run_rows_due ON coterie.run_rows (app, due_at, key) WHERE due_at IS NOT NULL;
 CREATE INDEX run_rows_owner ON coterie.run_rows (app, owner) WHERE owner IS NOT NULL;
 CREATE INDEX run_rows_slot ON coterie.run_rows (app, queue, queue_key) WHERE has_slot;
+CREATE INDEX run_rows_lender ON coterie.run_rows (lender) WHERE lender IS NOT NULL;
 CREATE INDEX run_rows_status ON coterie.run_rows (status, app, task, created) INCLUDE (queue, ended)
   WHERE created IS NOT NULL;
 CREATE INDEX run_rows_lease ON coterie.run_rows (lease) WHERE lease <> 0;
@@ -210,6 +211,17 @@ CREATE TABLE coterie.full_keys (
   PRIMARY KEY (holder, ready, rank, queue_key)
 ) WITH (vacuum_index_cleanup = on, autovacuum_vacuum_scale_factor = 0.005);
 CREATE INDEX full_keys_turn ON coterie.full_keys (app, queue, slots, ready, rank, queue_key);
+
+-- When to look at the rate of a key again: see routines/key_limits.sql.
+CREATE TABLE coterie.key_timers (
+  app text COLLATE "C",
+  queue text COLLATE "C",
+  queue_key text COLLATE "C",
+  has_own_rate boolean NOT NULL,
+  due_at float8 NOT NULL,
+  PRIMARY KEY (app, queue, queue_key)
+) WITH (vacuum_index_cleanup = on, autovacuum_vacuum_scale_factor = 0.005);
+CREATE INDEX key_timers_due ON coterie.key_timers (app, queue, has_own_rate, due_at);
 
 -- All entries of the Store.
 CREATE VIEW coterie.entries AS

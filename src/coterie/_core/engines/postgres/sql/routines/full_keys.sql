@@ -9,6 +9,8 @@
 -- When a holder frees its slot, its rows say 0. The runs stay where they are, because a claim that serves a
 -- key reads both ranks. So a run is moved only once, and the order within a key holds however many of its
 -- runs are set aside.
+--
+-- key_limits.sql closes other keys in the same way.
 
 
 -- Returns the rank of a run that is set aside. `rank_of` in runs/ready_queues.py stays far below 100.
@@ -18,18 +20,21 @@ $body$;
 
 
 -- Returns the values of `slots` in a queue's rows that are below its limit. That is usually none, or only 0.
+-- If no key can be closed any more, the rows of closed keys count too.
 CREATE FUNCTION coterie.slots_below_limit(p_app text, p_queue jsonb) RETURNS int[] LANGUAGE plpgsql AS $body$
 DECLARE
-  v_limit int := coalesce((p_queue ->> 'per_key')::int, 2147483647);
+  v_limit int := coalesce((p_queue ->> 'per_key')::int, coterie.closed_slots());
   v_found int[] := '{}';
   v_slots int := -1;
 BEGIN
   LOOP
     SELECT slots INTO v_slots FROM coterie.full_keys
-      WHERE app = p_app AND queue = p_queue ->> 'queue' AND slots > v_slots AND slots < v_limit
+      WHERE app = p_app AND queue = p_queue ->> 'queue' AND slots > v_slots
       ORDER BY slots LIMIT 1;
     EXIT WHEN NOT FOUND;
-    v_found := v_found || v_slots;
+    IF v_slots < v_limit OR (v_slots = coterie.closed_slots() AND NOT p_queue ? 'by_key') THEN
+      v_found := v_found || v_slots;
+    END IF;
   END LOOP;
   RETURN v_found;
 END $body$;
@@ -82,20 +87,32 @@ END $body$;
 
 
 -- Spares later claims a key that this claim has visited in vain, and returns how many rows that has changed.
--- If the key is full, it sets aside up to `p_most` of its runs. Otherwise it deletes the key's rows that
--- stand for no runs any more. The caller holds the queue's lock.
+-- If the key is full or closed, it sets aside up to `p_most` of its runs. Otherwise it deletes the key's rows
+-- that stand for no runs any more. The caller holds the queue's lock.
 CREATE FUNCTION coterie.set_aside(
   p_app text, p_queue jsonb, p_groups text[], p_slots int[], p_rank int, p_key text, p_most int
 ) RETURNS int LANGUAGE plpgsql AS $body$
 DECLARE
   v_queue text := p_queue ->> 'queue';
   v_limit int := p_queue ->> 'per_key';
+  v_slots int := v_limit;
+  v_of_key record;
+  v_may_start boolean := true;
   v_holders text[];
   v_is_full boolean;
   v_with_runs text[];
   v_moved int := 0;
   v_deleted int;
 BEGIN
+  IF p_queue ? 'by_key' THEN
+    v_of_key := coterie.limits_of_key(p_app, p_queue, p_key);
+    v_limit := v_of_key.o_slots;
+    v_may_start := coalesce(v_of_key.o_starts > 0, true);
+    IF v_of_key.o_own ? 'concurrency' THEN
+      v_slots := coterie.closed_slots();
+    END IF;
+  END IF;
+
   -- A commit that frees one of these slots has to wait for this one, so its `reopen_keys` finds the new rows.
   v_holders := ARRAY(
     SELECT key FROM coterie.run_rows s
@@ -103,6 +120,11 @@ BEGIN
       AND (SELECT has_slot AND queue_key = p_key FROM coterie.run_rows WHERE key = s.lender) IS NOT true
     LIMIT coalesce(v_limit, 0) FOR SHARE SKIP LOCKED);
   v_is_full := coalesce(cardinality(v_holders) = v_limit, false);
+  IF NOT v_is_full AND NOT v_may_start THEN
+    v_is_full := true;
+    v_holders := ARRAY[coterie.keys_prefix(p_app, v_queue) || p_key];
+    v_slots := coterie.closed_slots();
+  END IF;
 
   IF v_is_full THEN
     UPDATE coterie.run_rows SET rank = coterie.rank_aside(p_rank) WHERE key = ANY (ARRAY(
@@ -132,9 +154,9 @@ BEGIN
 
   IF v_is_full THEN
     INSERT INTO coterie.full_keys AS f (holder, ready, rank, queue_key, app, queue, slots)
-      SELECT holder, g, p_rank, p_key, p_app, v_queue, v_limit
+      SELECT holder, g, p_rank, p_key, p_app, v_queue, v_slots
       FROM unnest(v_holders) holder, unnest(v_with_runs) g
-      ON CONFLICT ON CONSTRAINT full_keys_pkey DO UPDATE SET slots = v_limit WHERE f.slots <> v_limit;
+      ON CONFLICT ON CONSTRAINT full_keys_pkey DO UPDATE SET slots = v_slots WHERE f.slots <> v_slots;
   END IF;
   RETURN v_moved + v_deleted;
 END $body$;
