@@ -35,6 +35,7 @@ ON_TIMER = {"scheduled", "retrying", "waiting"}
 
 ARGUMENTS: dict[str, dict[str, object]] = {
     "debounce": {"newer": transitions.create("mail", "1", REQUEST, Routing(), begins_at=NOW + 5)},
+    "reschedule": {"begins_at": NOW + 5},
     "wake": {"at": NOW},
     "set_unroutable": {"is_unroutable": True},
     "borrow_slot": {"lender": "mail/0"},

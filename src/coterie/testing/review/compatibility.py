@@ -9,6 +9,7 @@ from coterie._core.locks.declarations import NamedLocks
 from coterie._core.locks.leaders import LeaderFunction
 from coterie._core.maps import StrongMap
 from coterie._core.node.app import App
+from coterie._core.runs.controls import Limits
 from coterie._core.runs.queues import Queue
 from coterie._core.schedules import Schedule
 from coterie._core.tasks.outputs import Output
@@ -179,9 +180,13 @@ def _queues(old: App, new: App) -> Iterator[DeclarationChange]:
             Compatibility.COMPATIBLE, f"the queue {name!r}", "it is new: only new nodes take runs from it"
         )
     for name in before.keys() & after.keys():
-        if vars(before[name]) != vars(after[name]):
+        if _settings_of(before[name]) != _settings_of(after[name]):
             reason = "its limits have changed: until the end of the upgrade, each version enforces its own"
             yield DeclarationChange(Compatibility.COMPATIBLE, f"the queue {name!r}", reason)
+
+
+def _settings_of(queue: Queue) -> tuple[Limits, bool]:
+    return Limits.of(queue), queue.release_while_waiting
 
 
 def _locks(old: App, new: App) -> Iterator[DeclarationChange]:
