@@ -112,6 +112,8 @@ def _time_to_reach(to: float | timedelta | datetime, now: float) -> float:
         return now + seconds
     if to.utcoffset() is None:
         raise InvalidArgument(f"the time {to} has no time zone", hint="use an aware datetime")
+    if to.timestamp() < now:
+        raise InvalidArgument(f"advance cannot go back to {to}: it is {datetime.fromtimestamp(now, UTC)}")
     return _time_to_reach(to.timestamp() - now, now)
 
 
@@ -262,6 +264,8 @@ class Cluster:
                         left += await cluster._unfinished(Block)
             if (left or has_skipped) and self._clock.monotonic() > until:
                 what = ", ".join(left) or "a failing step"
+                if any(self._clock.sleeping_runs):
+                    what += ". Some of it waits for a later time, as for a permit: `advance` skips that"
                 raise await self._too_late(f"after {timeout_s:g} s, there is still work: {what}")
             has_skipped = any(await self._in_each_app(skip_backoffs))
             quiet = 0 if left or has_skipped else quiet + 1
@@ -288,6 +292,7 @@ class Cluster:
         timeout_s = in_seconds(timeout_s)
         self._check_may_skip()
         give_up_at = clock.monotonic() + timeout_s
+        clock.skip(0)  # Whoever polls must see what the test has changed.
         # The work that is due now may set timers, which must not miss a part of the time.
         await self._work_until_later(give_up_at, timeout_s)
         target = _time_to_reach(to, clock.time())

@@ -92,7 +92,7 @@ async def test_waiting_runs_fill_a_queue_unless_they_release_their_share(engine_
         assert await statuses(*holding) == ["waiting", "waiting", "queued"]
         assert await statuses(*releasing) == ["waiting"] * 5
         queues = {each.queue: each for each in (await list_queues(cluster.nodes[0].runtime, keys=9)).queues}
-        assert (queues["held"].slots_taken, queues["released"].slots_taken) == (2, 0)
+        assert (queues["held"].shares_taken, queues["released"].shares_taken) == (2, 0)
         assert {each.run for each in queues["held"].keys.holders} == {run.path for run in holding[:2]}
         for run in holding + releasing:
             await run.signal(approved, True)
@@ -160,3 +160,44 @@ async def test_the_wait_for_a_permit_uses_no_time_of_the_attempt_but_of_the_run(
         assert await statuses(patient) == ["running"]
         await cluster.advance(timedelta(hours=1))
         assert await statuses(patient) == ["done"]
+
+
+async def test_a_batch_keeps_to_the_pause_and_the_rate_of_its_key() -> None:
+    batches = App("batches")
+    queue = batches.queue("syncs", per_key_per_s=1 / 60)
+    seen = []
+
+    @batches.task(queue=queue)
+    async def record(number: int) -> None:
+        seen.append(number)
+
+    async with Cluster(batches, nodes=1) as cluster:
+        await queue.pause_key("a")
+        await record.map([1, 2], key="a")
+        await record.map([3, 4])
+        await cluster.advance(30)
+        assert seen == [3]
+        await queue.resume_key("a")
+        await cluster.advance(90)
+        assert sorted(seen) == [1, 2, 3, 4]
+
+
+async def test_a_child_borrows_the_only_share_once_its_key_is_resumed(engine_url: str) -> None:
+    family = App("family")
+    queue = family.queue("syncs", concurrency=1)
+
+    @family.task(queue=queue)
+    async def child() -> None: ...
+
+    @family.workflow(queue=queue)
+    async def parent() -> None:
+        await step(child.options(key="b"))
+
+    async with Cluster(family, nodes=1, engine=engine_url) as cluster:
+        await queue.pause_key("b")
+        run = await parent.options(key="a").start()
+        await cluster.advance(5)
+        assert await statuses(run) != ["done"]
+        await queue.resume_key("b")
+        await cluster.advance(5)
+        assert await statuses(run) == ["done"]

@@ -337,4 +337,4 @@ async def test_waiting_runs_that_fill_a_queue_name_the_option_and_a_paused_key_i
         await asyncio.sleep(70)
         [finding] = (await found(cluster)).values()
         assert "is full of runs that wait" in finding.summary
-        assert "release_while_waiting=True" in finding.advice
+        assert "release_while_waiting=True" in finding.consequence

@@ -122,22 +122,22 @@ class Queue(Synchronous):
             Conflict: A node of an older release would ignore the limits.
         """
         check_key_limits(key, concurrency, per_s)
-        await _keys().change(self, key, concurrency=concurrency, per_s=per_s)
+        await _keys(self).change(self, key, concurrency=concurrency, per_s=per_s)
 
     async def pause_key(self, key: str) -> None:
         """Give no further run of a key a slot, until `resume_key`. The runs that have a slot continue.
 
         Raises the same errors as `limit_key`.
         """
-        await _keys().change(self, key, paused=True)
+        await _keys(self).change(self, key, paused=True)
 
     async def resume_key(self, key: str) -> None:
         """Let the runs of a paused key begin. Its limits stay as they were."""
-        await _keys().change(self, key, paused=False)
+        await _keys(self).change(self, key, paused=False)
 
     async def key_limits(self, key: str) -> KeyLimits:
         """Return what `limit_key` and `pause_key` have stored for a key."""
-        return await _keys().read(self, key)
+        return await _keys(self).read(self, key)
 
     @property
     def _has_limits(self) -> bool:
@@ -170,8 +170,10 @@ class KeysOfQueues(ABC):
         """Replace fields of a key's limits."""
 
 
-def _keys() -> KeysOfQueues:
-    return current().bindings[KeysOfQueues]
+def _keys(queue: Queue) -> KeysOfQueues:
+    bindings = current().bindings
+    bindings.get((KeysOfQueues, queue))  # In a workflow's body, this raises an error that names the queue.
+    return bindings[KeysOfQueues]
 
 
 TICKS = Queue("schedules", per_key=1)

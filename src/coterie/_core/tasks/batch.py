@@ -221,7 +221,14 @@ class Batch[R](Synchronous):
             await asyncio.gather(*map(cancel, part))
 
     async def _submit[A](
-        self, chunks: Chunks, codec: Codec[A], inputs: Iterable[A], size: int | None, *, is_replay: bool
+        self,
+        chunks: Chunks,
+        codec: Codec[A],
+        inputs: Iterable[A],
+        size: int | None,
+        queue_key: str,
+        *,
+        is_replay: bool,
     ) -> None:
         """Implement `Task.map`. `codec` encodes one input. A replay only compares the inputs."""
         task, runs = self._task, self._task.runs()
@@ -240,7 +247,7 @@ class Batch[R](Synchronous):
                 raise KeyReused(f"the id of the batch {self._path} is already in use", hint=hint)
             size = stored.size
         mine = BatchRecord(created=await runs.clock.now(), size=size, principal=current().principal)
-        key = self.id if task.queue and task.queue.per_key else ""
+        key = queue_key or (self.id if task.queue and task.queue._needs_keys else "")
         options = RunOptions(queue=task.queue, key=key, expires=task.expires)
         for arguments in _split_into_chunks(inputs, codec, size):
             given = _validated_inputs(chunks, arguments, mine.inputs)

@@ -1,6 +1,7 @@
 """Lets a run use the room and the slot of a step that waits for it. Otherwise the two could deadlock."""
 
 import asyncio
+import math
 from collections.abc import Generator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from functools import partial
@@ -84,7 +85,7 @@ class SlotLender:
                     if await self._try_to_lend(queue, lender, stored):
                         await asyncio.Event().wait()  # Hold the lock until the borrower ends.
             # Keep checking even if the run has its own slot, because it may release that slot for a backoff.
-            await asyncio.sleep(_RETRY_S)
+            await self._runs.clock.wait(asyncio.Event(), _RETRY_S, due_at=math.inf)
 
     async def _try_to_lend(self, queue: Queue, lender: str, stored: StoredRun) -> bool:
         runs = self._runs

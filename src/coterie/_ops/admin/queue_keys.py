@@ -8,6 +8,7 @@ from coterie._core.runs.client import Runs
 from coterie._core.runs.key_limits import list_key_limits, read_key_limits
 from coterie._core.runs.queues import KeyLimits
 from coterie._core.runs.search import read_runs
+from coterie._core.runs.stalls import read_stalls
 from coterie._core.runs.state import Status
 from coterie._core.storage.names import unquoted
 
@@ -75,6 +76,9 @@ async def _backlogs(runs: Runs, queue: str, limit: int) -> list[KeyBacklog]:
 async def _holders(runs: Runs, queue: str, limit: int) -> list[SlotHolder]:
     records = list((await read_runs(runs, list(await runs.storage.slots(queue, limit)))).values())
     notes = await notes_of(runs, records)
+    for run in records:
+        if stalls := await read_stalls(runs, run):
+            notes[run.path] = f"waits for {stalls[0].stall.waits_for}"
     return [SlotHolder(run.path, run.routing.key, run.status, notes[run.path]) for run in records]
 
 

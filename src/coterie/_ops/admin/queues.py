@@ -46,7 +46,7 @@ class QueueSummary(msgspec.Struct, frozen=True):
     changed: Limits
     """The limits that an operator has set. They replace those in the code."""
     release_while_waiting: bool
-    slots_taken: int | None
+    shares_taken: int | None
     """How much of `concurrency` is taken, also by runs that wait. None without that limit."""
     keys: QueueKeys | None
 
@@ -94,14 +94,14 @@ async def list_queues(runtime: Runtime, *, keys: _Shown = 0) -> QueueList:
             in_code=Limits.of(declared or Queue(name)),
             changed=controls.limits.get(name, Limits()),
             release_while_waiting=declared is not None and declared.release_while_waiting,
-            slots_taken=await _slots_taken(runs, controls.applied_to(declared)) if declared else None,
+            shares_taken=await _shares_taken(runs, controls.applied_to(declared)) if declared else None,
             keys=await keys_of(runs, name, limit=keys) if declared and keys else None,
         )
         queues.append(summary)
     return QueueList(controls.all_paused, queues)
 
 
-async def _slots_taken(runs: Runs, queue: Queue) -> int | None:
+async def _shares_taken(runs: Runs, queue: Queue) -> int | None:
     if queue.concurrency is None or queue.name == DEFAULT:
         return None
     occupancy = await runs.storage.occupancy(queue, runs.clock.time())
@@ -230,6 +230,8 @@ async def resume_queue(runtime: Runtime, name: str = "", *, key: _Key = None, al
     _check_one_of(name, key, all_=all_)
     runs = runs_of(runtime)
     if key is not None:
+        if not (await read_key_limits(runs, (await _with_keys(runs, name)).name, key)).paused:
+            return f"The key {key!r} of the queue {name!r} is not paused. `queues keys` lists those that are."
         await _change_key(runs, name, key, paused=False)
         if (await runs.controls.read()).is_paused(name):
             return f"Resumed the key {key!r}, but the whole queue {name!r} is paused."

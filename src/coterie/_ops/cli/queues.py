@@ -32,7 +32,7 @@ def _row(queue: QueueSummary) -> OutputRow:
     limits = describe_limits(queue.in_code, queue.changed)
     if queue.release_while_waiting:
         limits.append("release_while_waiting")
-    return pick(queue, "queue waiting running slots_taken oldest_s paused") | {"limits": limits}
+    return pick(queue, "queue waiting running shares_taken oldest_s paused") | {"limits": limits}
 
 
 def _print_keys(queue: str, keys: QueueKeys) -> None:

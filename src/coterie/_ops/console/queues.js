@@ -78,7 +78,7 @@ function queuesPanel() {
         ["Oldest", ({ oldest_s }) => duration(oldest_s), "numeric"],
         ["Running", ({ running }) => number(running), "numeric"],
         [
-          "Slots taken",
+          "Shares taken",
           (row) => places(row) > 0 && `${number(taken(row))} of ${number(places(row))}`,
           "numeric",
         ],
@@ -96,7 +96,7 @@ function queuesPanel() {
 const places = ({ changed, in_code }) => changed.concurrency ?? in_code.concurrency ?? 0;
 
 /** @param {QueueSummary} queue */
-const taken = ({ slots_taken, running }) => slots_taken ?? running;
+const taken = ({ shares_taken, running }) => shares_taken ?? running;
 
 /** @param {QueueSummary} queue */
 function limits({ changed, in_code, release_while_waiting }) {

@@ -112,6 +112,7 @@ class BlockingWorkflow[**P, R](_Form):
         queue: Queue | None = None,
         key: Callable[[*Ts], str] | None = None,
         priority: int = 0,
+        attributes: Mapping[str, str] = ...,
     ) -> list[BlockingHandle[A]]:
         """Start a run for each tuple of arguments, and return the handles."""
     def handle(self, id: str) -> BlockingHandle[R]:
@@ -128,7 +129,12 @@ class BlockingTask[**P, R](BlockingWorkflow[P, R]):
     def local(self, *args: P.args, **kwargs: P.kwargs) -> R:
         """Call the function once on this node, on the loop, a thread or a worker process. Store nothing."""
     def map[A, B](
-        self: Callable[[A], B], inputs: Iterable[A], *, id: str | None = None, chunk: int | None = None
+        self: Callable[[A], B],
+        inputs: Iterable[A],
+        *,
+        id: str | None = None,
+        chunk: int | None = None,
+        key: str = "",
     ) -> BlockingBatch[B]:
         """Call the task with each input, on all nodes. Return the batch once the inputs are stored."""
     def batch(self, id: str) -> BlockingBatch[R]:
