@@ -143,10 +143,11 @@ EOF
 }
 
 install_promtool() {
-  have promtool && return
-  # Only newer Debians have a package of its own for it.
-  unpack_debian "$VENV/prometheus" promtool 2>/dev/null || unpack_debian "$VENV/prometheus" prometheus
-  ln -sf ../prometheus/usr/bin/promtool "$BIN"
+  have promtool && have prometheus && return
+  # Only newer Debians have a package of its own for promtool.
+  unpack_debian "$VENV/prometheus" promtool 2>/dev/null || true
+  unpack_debian "$VENV/prometheus" prometheus
+  ln -sf ../prometheus/usr/bin/promtool ../prometheus/usr/bin/prometheus "$BIN"
 }
 
 # install_server NAME: a program that `python -m lab` knows, with its client library.

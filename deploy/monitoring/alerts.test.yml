@@ -46,65 +46,43 @@ tests:
         exp_samples:
           - {labels: '{alertname="CoterieLatencyBudgetBurn", service="Slow"}', value: 1}
 
-  - name: topics
+  - name: lost events
     interval: 1m
     input_series:
-      - {series: 'coterie_group_lag_seconds{group="fine"}', values: 20x30}
-      - {series: 'coterie_group_lag_seconds{group="stuck"}', values: 0+60x30}
       - {series: 'coterie_events_total{group="fine", event="handled"}', values: 0+9x30}
-      - {series: 'coterie_events_total{group="picky", event="dead"}', values: 0x5 1x25}
       - {series: 'coterie_events_total{group="late", event="lost"}', values: 0x5 70x25}
     promql_expr_test:
       - expr: count by (alertname, group) (ALERTS{alertstate="firing"})
         eval_time: 7m
         exp_samples:
-          - {labels: '{alertname="CoterieDeadLetters", group="picky"}', value: 1}
           - {labels: '{alertname="CoterieEventsLost", group="late"}', value: 1}
-      - expr: count by (alertname, group) (ALERTS{alertstate="firing"})
-        eval_time: 30m
-        exp_samples:
-          - {labels: '{alertname="CoterieConsumerLag", group="stuck"}', value: 1}
 
-  - name: actors
+  - name: findings that last need a person, and so does their absence
     interval: 1m
     input_series:
-      - {series: 'coterie_actor_events_total{actor="Fine", event="parked"}', values: 0x30}
-      - {series: 'coterie_actor_events_total{actor="Cart", event="parked"}', values: 0x5 1x25}
+      - {series: 'coterie_node_ready{job="fine"}', values: 1x20}
+      - {series: 'coterie_findings{job="fine", check="backlog", urgency="warning"}', values: 1 1 0x20}
+      - {series: 'coterie_findings{job="fine", check="node_restarted", urgency="healing"}', values: 1x20}
+      - {series: 'coterie_findings{job="slow", check="backlog", urgency="warning"}', values: 1x20}
+      - {series: 'coterie_findings{job="hung", check="threads_hung", urgency="critical"}', values: 1x20}
+      - {series: 'coterie_node_ready{job="gone"}', values: 1 stale}
+      - {series: 'coterie_findings{job="gone", check="backlog", urgency="warning"}', values: 0 stale}
     promql_expr_test:
-      - expr: count by (alertname, actor) (ALERTS{alertstate="firing"})
-        eval_time: 7m
+      - expr: count by (alertname, job, severity) (ALERTS{alertstate="firing"})
+        eval_time: 2m
         exp_samples:
-          - {labels: '{alertname="CoterieActorsParked", actor="Cart"}', value: 1}
-
-  - name: what lasts needs a person
-    interval: 1m
-    input_series:
-      - {series: 'coterie_workflows_parked{job="fine"}', values: 1 0x20}
-      - {series: 'coterie_workflows_parked{job="shop"}', values: 2x20}
-      - {series: 'coterie_oldest_wait_seconds{job="fine"}', values: 0+60x4 0x16}
-      - {series: 'coterie_oldest_wait_seconds{job="shop"}', values: 0+60x20}
-      - {series: 'coterie_outbox_age_seconds{job="fine"}', values: 1x20}
-      - {series: 'coterie_outbox_age_seconds{job="shop"}', values: 0+60x20}
-      - {series: 'coterie_transactions_in_doubt{job="fine"}', values: 1 0x20}
-      - {series: 'coterie_transactions_in_doubt{job="shop"}', values: 2x20}
-      - {series: 'coterie_detection_suspects{job="fine"}', values: 1 0x20}
-      - {series: 'coterie_detection_suspects{job="shop"}', values: 2x20}
-    promql_expr_test:
-      - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
-        eval_time: 1m
-        exp_samples: []
-      - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+          - {labels: '{alertname="CoterieUrgentFinding", job="hung", severity="critical"}', value: 1}
+      - expr: count by (alertname, job, severity) (ALERTS{alertstate="firing"})
         eval_time: 20m
         exp_samples:
-          - {labels: '{alertname="CoterieWorkflowsParked", job="shop"}', value: 1}
-          - {labels: '{alertname="CoterieWorkWaiting", job="shop"}', value: 1}
-          - {labels: '{alertname="CoterieOutboxBehind", job="shop"}', value: 1}
-          - {labels: '{alertname="CoterieTransactionsInDoubt", job="shop"}', value: 1}
-          - {labels: '{alertname="CoterieNodesSuspected", job="shop"}', value: 1}
+          - {labels: '{alertname="CoterieUrgentFinding", job="hung", severity="critical"}', value: 1}
+          - {labels: '{alertname="CoterieFinding", job="slow", severity="warning"}', value: 1}
+          - {labels: '{alertname="CoterieFindingsAbsent", job="gone", severity="critical"}', value: 1}
 
   - name: nodes
     interval: 1m
     input_series:
+      - {series: 'coterie_findings{instance="fine"}', values: 0x20}
       - {series: 'up{instance="fine"}', values: 1x20}
       - {series: 'up{instance="dead"}', values: 1 0x20}
       - {series: 'up{instance="another-program"}', values: 0x20}
@@ -136,26 +114,10 @@ tests:
   - name: dropped telemetry
     interval: 1m
     input_series:
-      - {series: 'coterie_log_dropped_total{instance="fine"}', values: 7x20}
-      - {series: 'coterie_log_dropped_total{instance="logs"}', values: 0+9x20}
+      - {series: 'coterie_metric_overflows_total{instance="fine"}', values: 7x20}
       - {series: 'coterie_metric_overflows_total{instance="labels"}', values: 0+9x20}
     promql_expr_test:
       - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
         eval_time: 15m
         exp_samples:
-          - {labels: '{alertname="CoterieTelemetryDropped", instance="logs"}', value: 1}
           - {labels: '{alertname="CoterieTelemetryDropped", instance="labels"}', value: 1}
-
-  - name: replicas
-    interval: 1m
-    input_series:
-      - {series: 'coterie_replication_lag_seconds{job="fine", map="carts"}', values: 1x20}
-      - {series: 'coterie_replication_disk_failing{job="fine"}', values: 0x20}
-      - {series: 'coterie_replication_lag_seconds{job="cut", map="carts"}', values: 0+60x20}
-      - {series: 'coterie_replication_disk_failing{job="full"}', values: 1x20}
-    promql_expr_test:
-      - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
-        eval_time: 15m
-        exp_samples:
-          - {labels: '{alertname="CoterieReplicaBehind", job="cut"}', value: 1}
-          - {labels: '{alertname="CoterieReplicaDiskFailing", job="full"}', value: 1}

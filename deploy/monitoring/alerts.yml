@@ -57,64 +57,40 @@ groups:
           summary: "Too many calls to {{ $labels.service }} are slow."
           description: "The console shows which method is slow."
 
-  - name: coterie-work
+  # What `coterie doctor` finds. Let the severity "critical" page. To ignore a check, add check!="NAME".
+  - name: coterie-findings
     rules:
-      - alert: CoterieConsumerLag
-        expr: max by (job, group, topic) (coterie_group_lag_seconds) > 300
+      - alert: CoterieUrgentFinding
+        expr: max by (job, check) (coterie_findings{urgency="critical"}) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.job }} needs you now: {{ $labels.check }}."
+          description: "Run `coterie doctor APP`, which names the cause and what to do."
+      - alert: CoterieFinding
+        expr: max by (job, check) (coterie_findings{urgency="warning"}) > 0
+        for: 3m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }} needs you soon: {{ $labels.check }}."
+          description: "Run `coterie doctor APP`, which names the cause and what to do."
+      - alert: CoterieFindingsAbsent
+        expr: max by (job) (last_over_time(coterie_node_ready[1d])) unless max by (job) (coterie_findings)
         for: 5m
-        labels: {severity: warning}
+        labels: {severity: critical}
         annotations:
-          summary: "The group {{ $labels.group }} is over five minutes behind on {{ $labels.topic }}."
-          description: "A handler is slow, or keeps failing. Run `coterie topics APP`."
-      - alert: CoterieDeadLetters
-        expr: sum by (job, group) (increase(coterie_events_total{event="dead"}[15m])) > 0
-        labels: {severity: warning}
-        annotations:
-          summary: "{{ $labels.group }} has new dead letters."
-          description: "They wait until you replay or drop them. Run `coterie doctor APP`."
+          summary: "No node of {{ $labels.job }} reports the doctor's findings, so their alerts cannot fire."
+          description: "Run `coterie doctor APP`."
+
+  # What the doctor does not check, or cannot while no node reports.
+  - name: coterie-nodes
+    rules:
       - alert: CoterieEventsLost
         expr: sum by (job, group) (increase(coterie_events_total{event="lost"}[15m])) > 0
         labels: {severity: critical}
         annotations:
           summary: "Retention deleted events before {{ $labels.group }} handled them."
           description: "Raise the topic's retention, or speed up the handler. Run `coterie topics APP`."
-      - alert: CoterieWorkflowsParked
-        expr: max by (job) (coterie_workflows_parked) > 0
-        for: 5m
-        labels: {severity: warning}
-        annotations:
-          summary: "{{ $labels.job }} has parked workflow runs: {{ $value }}."
-          description: "They wait until you retry or cancel them. Run `coterie doctor APP`."
-      - alert: CoterieWorkWaiting
-        expr: max by (job) (coterie_oldest_wait_seconds) > 300
-        for: 2m
-        labels: {severity: warning}
-        annotations:
-          summary: "Work of {{ $labels.job }} has waited for {{ $value | humanizeDuration }}."
-          description: "The wait uses no attempts, so it does not end by itself. Run `coterie doctor APP`."
-      - alert: CoterieOutboxBehind
-        expr: max by (job, database) (coterie_outbox_age_seconds) > 300
-        for: 2m
-        labels: {severity: warning}
-        annotations:
-          summary: "The outbox of {{ $labels.database }} has a row that is {{ $value | humanizeDuration }} old."
-          description: "Its task, signal or event has not reached the engine. Run `coterie doctor APP`."
-      - alert: CoterieActorsParked
-        expr: sum by (job, actor) (increase(coterie_actor_events_total{event="parked"}[15m])) > 0
-        labels: {severity: warning}
-        annotations:
-          summary: "{{ $labels.actor }} has parked a reminder or a message."
-          description: "It waits until you resume or cancel it. Run `coterie doctor APP`."
-      - alert: CoterieTransactionsInDoubt
-        expr: max by (job) (coterie_transactions_in_doubt) > 0
-        for: 10m
-        labels: {severity: critical}
-        annotations:
-          summary: "{{ $labels.job }} has transactions in doubt."
-          description: "They hold locks in their databases. Run `coterie data in-doubt APP`."
-
-  - name: coterie-nodes
-    rules:
       - alert: CoterieNodeDown
         expr: up == 0 and on (job, instance) last_over_time(coterie_node_ready[1d])
         for: 2m
@@ -129,27 +105,6 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} is not ready for traffic."
           description: "Its /readyz says why. Run `coterie doctor APP`."
-      - alert: CoterieNodesSuspected
-        expr: max by (job) (coterie_detection_suspects) > 0
-        for: 2m
-        labels: {severity: warning}
-        annotations:
-          summary: "Some nodes of {{ $labels.job }} get no response from others."
-          description: "Check the network between them. Run `coterie doctor APP`."
-      - alert: CoterieReplicaBehind
-        expr: max by (job, map) (coterie_replication_lag_seconds) > 60
-        for: 2m
-        labels: {severity: warning}
-        annotations:
-          summary: "Changes of {{ $labels.map }} have waited {{ $value | humanizeDuration }} for the engine."
-          description: "Keep the disks of the nodes until they are delivered. Run `coterie maps copies APP`."
-      - alert: CoterieReplicaDiskFailing
-        expr: coterie_replication_disk_failing > 0
-        for: 1m
-        labels: {severity: critical}
-        annotations:
-          summary: "{{ $labels.instance }} cannot write its eventual and causal maps."
-          description: "Free some space, or repair the disk. Run `coterie doctor APP`."
       - alert: CoterieLeaseLost
         expr: |
           increase(coterie_member_leases_lost_total[15m]) > 0
@@ -173,10 +128,8 @@ groups:
           summary: "{{ $labels.queue }} {{ $labels.name }} on {{ $labels.instance }} is nearly full."
           description: "When it is full, work waits or is refused with Overloaded. Run `coterie doctor APP`."
       - alert: CoterieTelemetryDropped
-        expr: |
-          sum by (job, instance) (increase(coterie_log_dropped_total[10m])) > 0
-          or sum by (job, instance) (increase(coterie_metric_overflows_total[10m])) > 0
+        expr: sum by (job, instance) (increase(coterie_metric_overflows_total[10m])) > 0
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} is dropping log lines or metric labels."
-          description: "Check the log sink, and look for metrics with the label value _other."
+          summary: "{{ $labels.instance }} is dropping metric labels."
+          description: "Look for metrics with the label value _other."

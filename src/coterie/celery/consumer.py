@@ -1,6 +1,7 @@
 """Passes each run's message to Celery for execution, and ends or retries the run by the outcome."""
 
 import itertools
+import math
 from functools import partial
 from typing import Any, Protocol
 
@@ -30,9 +31,12 @@ class Executor(Protocol):
     """Executes Celery tasks for a node: in a Celery worker or, in tests, on threads."""
 
     async def execute(
-        self, delivery: Deliver, writer: RunWriter, *, at_most_once: bool
+        self, delivery: Deliver, writer: RunWriter, *, at_most_once: bool, limit_s: float
     ) -> TaskOutcome | None:
-        """Return the outcome of a task, or None if the worker has died during the task."""
+        """Return the outcome of a task, or None if the worker has died during the task.
+
+        `limit_s` is the time limit that Celery enforces.
+        """
         ...
 
     async def last_receipt(self, ticket: Ticket) -> Began | Finished | None:
@@ -85,7 +89,8 @@ class Consumer:
     async def _outcome_of(self, message: CeleryMessage, writer: RunWriter) -> TaskOutcome:
         run = writer.run
         delivery = self._delivery_of(run, message)
-        at_most_once = not may_run_twice(self._celery.tasks[message.task])
+        task = self._celery.tasks[message.task]
+        at_most_once = not may_run_twice(task)
         if run.ownership.was_interrupted:
             receipt = await writer.retry_outages(partial(self.executor.last_receipt, delivery.ticket))
             if isinstance(receipt, Finished):
@@ -94,7 +99,8 @@ class Consumer:
                 return await in_thread(report_lost, self._celery, delivery)
         if await self._revocations.apply_to(message, sent_at=run.request.created):
             delivery = replace(delivery, is_revoked=True)
-        outcome = await self.executor.execute(delivery, writer, at_most_once=at_most_once)
+        limit_s = task.time_limit or task.soft_time_limit or math.inf
+        outcome = await self.executor.execute(delivery, writer, at_most_once=at_most_once, limit_s=limit_s)
         if outcome is not None:
             return outcome
         if at_most_once:

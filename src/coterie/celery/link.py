@@ -15,6 +15,7 @@ from typing import NamedTuple
 import msgspec
 from celery import states
 
+from coterie._core.concurrency.stacks import Stack
 from coterie._core.processes.jobs import NUMBER, framed
 
 from .messages import CeleryMessage
@@ -121,6 +122,13 @@ class Finished(_Message, frozen=True):
     outcome: TaskOutcome
 
 
+class Whereabouts(_Message, frozen=True):
+    """Tells the node where the code of a long task is."""
+
+    ticket: Ticket
+    stack: Stack
+
+
 class Event(_Message, frozen=True):
     """A Celery event for monitors such as Flower. `content` is the kombu message as JSON."""
 
@@ -129,7 +137,7 @@ class Event(_Message, frozen=True):
 
 ToWorker = Started | Deliver | Revoke | Withdraw | Command | Stop
 ToNode = Reply | Demand | Heartbeat | Stop
-Report = Began | Finished | Event
+Report = Began | Finished | Whereabouts | Event
 
 _decode = msgspec.msgpack.Decoder(ToWorker).decode
 

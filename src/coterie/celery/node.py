@@ -19,6 +19,8 @@ from coterie._core.concurrency.background import Background, cancel_and_wait
 from coterie._core.concurrency.forks import keep_from_children, keep_signals_from_children
 from coterie._core.concurrency.loops import run_async
 from coterie._core.concurrency.native import is_under_gevent
+from coterie._core.concurrency.stacks import Stack
+from coterie._core.effects.attempts import OtherProcess, current_attempt
 from coterie._core.kernel.declarations import load
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.kernel.settings.config import DEFAULT_DRAIN_S
@@ -57,6 +59,7 @@ from .link import (
     Ticket,
     ToNode,
     ToWorker,
+    Whereabouts,
     Withdraw,
 )
 from .messages import default_keep_s
@@ -76,13 +79,18 @@ _decode_message = msgspec.msgpack.Decoder(ToNode).decode
 _decode_report = msgspec.msgpack.Decoder(Report).decode
 
 
-class _Delivered:
+class _Delivered(OtherProcess):
     """The progress of a task that the node has delivered to its Celery worker."""
 
-    def __init__(self) -> None:
+    def __init__(self, limit_s: float) -> None:
         self.has_begun = False
+        self.limit_s = limit_s
+        self.stack: Stack = ()
         self.outcome: TaskOutcome | None = None
         self.changed = asyncio.Event()
+
+    async def read_stack(self) -> Stack:
+        return self.stack
 
 
 class _Worker:
@@ -183,6 +191,8 @@ class _Worker:
         if delivered is None or delivered.outcome is not None:
             return
         delivered.has_begun = True
+        if isinstance(report, Whereabouts):
+            delivered.stack = report.stack
         if isinstance(report, Finished):
             delivered.outcome = report.outcome
         delivered.changed.set()
@@ -193,12 +203,14 @@ class _Worker:
         return await read_receipt(self._runtime.bindings[Runs], ticket)
 
     async def execute(
-        self, delivery: Deliver, writer: RunWriter, *, at_most_once: bool
+        self, delivery: Deliver, writer: RunWriter, *, at_most_once: bool, limit_s: float
     ) -> TaskOutcome | None:
         if self.is_stopping.is_set():
             await self._give_back()
         ticket = delivery.ticket
-        delivered = _Delivered()
+        delivered = _Delivered(limit_s)
+        if (attempt := current_attempt()) is not None:
+            attempt.other_process = delivered
         self._delivered[ticket.tag] = delivered
         self.send(delivery)
         try:

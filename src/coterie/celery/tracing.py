@@ -7,26 +7,33 @@ stopping does not pass on all its results.
 import logging
 import os
 import sys
-from collections.abc import Sequence
+import threading
+import time
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, ClassVar
 
 import msgspec
 from celery import signals, states
 from msgspec.structs import replace
 
+from coterie._core.concurrency.native import is_under_gevent, start_thread, unpatched
+from coterie._core.concurrency.stacks import Stack, stack_below, stack_of_thread
 from coterie._core.sql.once import committing_once
 from coterie._core.telemetry.logs import add_context
 from coterie.errors import CoterieError
 
 from .broker import Broker
 from .execution import SUCCESS, TICKET, as_origin, outcome_of, with_retry
-from .link import MAX_REPORT_BYTES, Began, Event, Finished, TaskOutcome, Ticket
+from .link import MAX_REPORT_BYTES, Began, Event, Finished, TaskOutcome, Ticket, Whereabouts
 from .messages import Origin
 from .receipts import store_without_node
 
 _log = logging.getLogger("coterie.celery")
+
+_REPORT_STACKS_S = 20.0
 
 
 def ticket_in(properties: dict[str, Any] | None) -> Ticket | None:
@@ -40,7 +47,17 @@ def ticket_in(properties: dict[str, Any] | None) -> Ticket | None:
 class _RunningTask:
     origin: Origin
     scope: ExitStack
+    read_stack: Callable[[], Stack]
     failure: TaskOutcome | None = None
+
+
+def _stack_reader() -> Callable[[], Stack]:
+    """Return a function with which another thread reads the stack of this thread or greenlet."""
+    of_thread = partial(stack_of_thread, unpatched("_thread", "get_ident", threading.get_ident)())
+    if not is_under_gevent():
+        return of_thread
+    greenlet = sys.modules["gevent"].getcurrent()
+    return lambda: stack_below(greenlet.gr_frame) or of_thread()  # A running greenlet has no frame.
 
 
 class Reporter:
@@ -52,6 +69,7 @@ class Reporter:
         self._broker = broker
         self._descriptor = descriptor
         self._running: dict[Ticket | None, _RunningTask] = {}
+        self._watched_pid = 0
         add_context()
         signals.task_prerun.connect(self._on_prerun)
         signals.task_failure.connect(self._on_failure)
@@ -59,6 +77,7 @@ class Reporter:
 
     def close(self) -> None:
         """Disconnect from Celery's task signals."""
+        self._watched_pid = 0
         signals.task_prerun.disconnect(self._on_prerun)
         signals.task_failure.disconnect(self._on_failure)
         signals.task_postrun.disconnect(self._on_postrun)
@@ -91,8 +110,25 @@ class Reporter:
         scope = ExitStack()
         scope.enter_context(committing_once(ticket.key, ticket.path))
         origin = scope.enter_context(as_origin(task, ticket, dict(vars(task.request))))
-        self._running[ticket] = _RunningTask(origin, scope)
+        self._running[ticket] = _RunningTask(origin, scope, _stack_reader())
         self.report(Began(ticket))
+        if self._watched_pid != os.getpid():  # A process of the pool inherits no thread.
+            self._watched_pid = os.getpid()
+            start_thread(self._keep_reporting_stacks, "coterie-stacks")
+
+    def _keep_reporting_stacks(self) -> None:
+        """Tell the node where the long tasks are. It cannot ask, and a signal would disturb their calls."""
+        earlier: set[Ticket | None] = set()
+        while self._watched_pid:
+            unpatched("time", "sleep", time.sleep)(_REPORT_STACKS_S)
+            running = self._running.copy()
+            for ticket in filter(None, earlier & running.keys()):
+                with suppress(OSError):
+                    os.write(
+                        self._descriptor,
+                        msgspec.msgpack.encode(Whereabouts(ticket, running[ticket].read_stack())),
+                    )
+            earlier = set(running)
 
     def _on_failure(self, sender: Any, exception: BaseException, einfo: Any, **_: object) -> None:
         running = self._running.get(ticket_in(sender.request.properties))

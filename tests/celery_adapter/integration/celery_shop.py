@@ -18,6 +18,12 @@ from coterie import App, step
 from coterie.celery import CeleryWorker
 
 FOLDER = Path(os.environ["SHOP_FOLDER"])
+if os.environ.get("SHOP_IS_IMPATIENT"):
+    from coterie._core.node import hangs
+    from coterie.celery import tracing
+
+    hangs._LOOK_S = hangs._GRACE_S = hangs._WITHOUT_TIMEOUT_S = hangs._READ_AGAIN_S = 0.2
+    tracing._REPORT_STACKS_S = 0.2
 
 
 class AtomicFiles(FilesystemBackend):

@@ -302,3 +302,11 @@ def test_a_worker_refuses_to_start_and_says_why(shop: Any, settings: object, nam
     assert "Traceback" not in ran.stderr
     for name in names:
         assert name in ran.stderr
+
+
+@pytest.mark.parametrize("pool", ["prefork", "gevent", nightly("threads"), nightly("solo")])
+def test_a_task_that_hangs_says_where(shop: Any, pool: str) -> None:
+    with started_worker(shop, f"--pool={pool}", SHOP_IS_IMPATIENT="1"):
+        run = run_of(shop, "hold", shop.hold.delay("first"))
+        until(lambda: "in wait_for_release" in run.status().error)
+        assert run.status().blocked_by == "the task 'hold' to return"

@@ -7,9 +7,11 @@ not delay the other kinds.
 """
 
 import asyncio
+from collections import Counter
 from collections.abc import Callable
 from typing import Protocol
 
+from ..ports.usage import Usage
 from .threads import SPARE_THREADS, ProgramThreads
 
 _SHARE_FOR_TASKS = 0.25
@@ -27,6 +29,8 @@ class ThreadSlots:
     """The slots in one node's pool of threads."""
 
     def __init__(self, threads: ProgramThreads) -> None:
+        self.waiting: Counter[str] = Counter()
+        """How many calls wait for a slot, by `AttemptName.function`."""
         self._threads = threads
         self._tasks: _TaskCapacity | None = None
         self._left_to_tasks = int(self.limit * _SHARE_FOR_TASKS)
@@ -39,6 +43,22 @@ class ThreadSlots:
     def limit(self) -> int:
         """The number of slots. It grows while threads are blocked on other work."""
         return self._threads.size - SPARE_THREADS
+
+    @property
+    def for_functions(self) -> int:
+        """How many of the slots may go to functions that are not tasks."""
+        return self.limit - self._left_to_tasks
+
+    @property
+    def for_tasks(self) -> int:
+        """How many slots tasks could take now."""
+        return max(0, self.limit - self._used if self._tasks is None else self._tasks.free_threads())
+
+    @property
+    def usage(self) -> Usage:
+        """How full the pool is. It is full as soon as steps have to wait."""
+        used = self.limit - self.for_tasks
+        return Usage("workflows", "threads", used, used + self.free)
 
     def share_with(self, tasks: _TaskCapacity) -> None:
         """Count slots together with a worker, which must call `on_room` whenever a thread becomes free."""
@@ -57,10 +77,7 @@ class ThreadSlots:
     @property
     def free(self) -> int:
         """How many slots `acquire` could grant now."""
-        free = self.limit - self._left_to_tasks - self._used
-        if self._tasks is not None:
-            free = min(free, self._tasks.free_threads())
-        return max(0, free)
+        return max(0, min(self.for_functions - self._used, self.for_tasks))
 
     def _has_room(self) -> bool:
         return self.free > 0
@@ -69,6 +86,10 @@ class ThreadSlots:
         """Wait for a slot, and take it."""
         async with self._first_in_line:
             await self.wait_until(self._has_room)
+        self.take()
+
+    def take(self) -> None:
+        """Take a slot, even if none is free."""
         self._used += 1
         if self._tasks is not None:
             self._tasks.acquire_thread()
@@ -93,11 +114,15 @@ class SlotQueue:
     def _is_below_share(self) -> bool:
         return self._used < self._slots.limit - self._left_to_others
 
-    async def acquire(self) -> None:
-        """Wait for a slot, and take it."""
-        async with self._first_in_line:
-            await self._slots.wait_until(self._is_below_share)
-            await self._slots.acquire()
+    async def acquire(self, function: str) -> None:
+        """Wait for a slot, and take it. See `ThreadSlots.waiting`."""
+        self._slots.waiting[function] += 1
+        try:
+            async with self._first_in_line:
+                await self._slots.wait_until(self._is_below_share)
+                await self._slots.acquire()
+        finally:
+            self._slots.waiting[function] -= 1
         self._used += 1
 
     def release(self) -> None:

@@ -25,7 +25,20 @@ _REWRITE_S = 60.0
 """How often a stall may change only because its error has, whose text can differ at every attempt."""
 
 
-class Stall(msgspec.Struct, frozen=True, gc=False):
+class Hang(msgspec.Struct, frozen=True, gc=False):
+    """What is known of an attempt that does not return. `node/hangs.py` has the rules."""
+
+    node: str
+    stack: str
+    """Files, lines and functions, the innermost last. Empty if the stack could not be read."""
+    is_on_a_thread: bool
+    """If so, nothing but a restart of the node can end the attempt."""
+    is_overdue: bool
+    """Whether it is past its time. Otherwise it counts only because it `holds_up` other work."""
+    holds_up: bool
+
+
+class Stall(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """What a piece of work waits for. Times are in seconds since 1970."""
 
     waits_for: str
@@ -35,6 +48,7 @@ class Stall(msgspec.Struct, frozen=True, gc=False):
     error: str
     """The last error, or the details of a wait that has none."""
     updated: float
+    hang: Hang | None = None
 
 
 class StalledWork(msgspec.Struct, frozen=True, gc=False):

@@ -16,6 +16,7 @@ from ..concurrency.synchronous import Presence
 from ..concurrency.thread_slots import ThreadSlots
 from ..concurrency.threads import SPARE_THREADS, ProgramThreads
 from ..effects import Supervisor, install_task_factory
+from ..effects.attempts import OpenAttempts
 from ..effects.stalls import StalledWork
 from ..errors import AlreadyExists, CoterieError, InvalidConfiguration
 from ..ports import Clock, Engine, Entropy, Log, Store, Wire
@@ -138,6 +139,11 @@ class Runtime:
         self.threads: ProgramThreads = ProgramThreads(config.threads + SPARE_THREADS)
         """The thread pool that runs the application's plain (non-async) functions."""
         self.thread_slots: ThreadSlots = ThreadSlots(self.threads)
+        self.attempts: OpenAttempts = OpenAttempts(self.thread_slots)
+        self.is_unfit: bool = False
+        """Whether the node must claim no runs for now. See `node/hangs.py`."""
+        self.on_fit: Callable[[], None] = lambda: None
+        """Called when that is over."""
         self.bindings: Bindings = Bindings(
             {Entropy: ports.entropy, Presence: app._presence, ProgramThreads: self.threads}
         )
@@ -170,6 +176,13 @@ class Runtime:
         """Whether this process connects to nodes directly, and not only to the engine."""
         for block in blocks:  # Add blocks one at a time, because a constructor may look up earlier blocks.
             self.blocks += (block(self),)
+
+    def set_unfit(self, *, is_unfit: bool) -> None:
+        """Change `is_unfit`."""
+        was_unfit = self.is_unfit
+        self.is_unfit = is_unfit
+        if was_unfit and not is_unfit:
+            self.on_fit()
 
     def block[B: Block](self, kind: type[B]) -> B:
         """Return the block of this type. Raises `LookupError` if the node has none."""

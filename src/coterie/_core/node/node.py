@@ -8,7 +8,7 @@ from datetime import timedelta
 from typing import NoReturn
 
 lazy from coterie._ops.http import Gateway, GatewayConfig
-lazy from coterie._ops.node import REPORTING_BLOCKS, NodeHttp, NodeMetrics
+lazy from coterie._ops.node import REPORTING_BLOCKS, LoopWatchdog, NodeHttp, NodeMetrics
 
 from ..errors import CoterieError, InvalidConfiguration
 from ..kernel.operations import Observer
@@ -22,6 +22,7 @@ from ..version import __version__
 from .extensions import Extensible
 from .settings import configured
 from .status import FACTS, NodeFacts
+lazy from .hangs import HangBlock
 lazy from .opening import open_runtime
 
 _log = logging.getLogger("coterie.node")
@@ -64,6 +65,7 @@ class Node:
         self.runtime: Runtime
         """The node's running blocks. Set by `start`."""
         self._metrics: NodeMetrics
+        self._watchdog: LoopWatchdog
         self._given = ports
         self._blocks = tuple(blocks)
         self._observers = tuple(observers)
@@ -84,7 +86,7 @@ class Node:
         """
         blocks = self._blocks
         if self._member:
-            blocks += REPORTING_BLOCKS
+            blocks += (HangBlock, *REPORTING_BLOCKS)
         opening = open_runtime(
             self.app,
             self.config,
@@ -111,6 +113,12 @@ class Node:
                 await self._http.start(self._metrics, self._stack)
             await runtime.run()
             self._metrics.start()
+            self._watchdog = LoopWatchdog(runtime.lease_s)
+            if not runtime.ports.is_for_tests and not getattr(
+                asyncio.get_running_loop(), "virtual_time", False
+            ):
+                self._watchdog.start()
+                self._stack.callback(self._watchdog.stop)
         except BaseException:
             await self.close()
             raise

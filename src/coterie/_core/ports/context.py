@@ -8,7 +8,7 @@ and in the simulator.
 import asyncio
 import decimal
 from collections.abc import Awaitable, Coroutine, Generator, Mapping
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from contextvars import Context, ContextVar, Token, copy_context
 from functools import lru_cache
 from typing import Any, Protocol, runtime_checkable
@@ -188,6 +188,10 @@ class AttemptTimer(Protocol):
 
     def forget(self, call: Call) -> None:
         """Remove a call that has ended."""
+        ...
+
+    def stopped(self) -> AbstractContextManager[None]:
+        """Stop the clock of the attempt during a `with` block."""
         ...
 
 

@@ -1,6 +1,7 @@
 """The messages between a node and its worker processes. Functions are sent by name, never pickled."""
 
 import inspect
+import signal
 import struct
 import sys
 from collections.abc import Callable
@@ -16,6 +17,8 @@ from ..effects.selection import ErrorClasses
 from ..errors import InvalidConfiguration, Outcome
 from ..ports.context import Metadata, RunInfo
 
+DUMP_SIGNAL = signal.SIGURG
+"""Makes a worker write its stack. If a task has replaced the handler, this signal is still harmless."""
 MAX_BYTES = 16 * 1024 * 1024
 """The size limit for the arguments of a call, and for its result."""
 NUMBER = struct.Struct("!i")

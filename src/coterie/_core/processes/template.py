@@ -1,11 +1,12 @@
 """The code that runs in the template process, and in the workers that the template forks.
 
-The node sends integers as commands. 0 comes with a socket and requests a new worker on that socket; the
-response is the worker's process id. Any other number is the process id of a worker to kill; the response is
-that worker's exit code.
+The node sends integers as commands. 0 comes with two sockets, for calls and for dumps of the stack, and
+requests a new worker; the response is the worker's process id. Any other number is the process id of a worker
+to kill; the response is that worker's exit code.
 """
 
 import ctypes
+import faulthandler
 import importlib
 import importlib.util
 import math
@@ -36,6 +37,7 @@ from ..telemetry.log_output import configure
 from ..telemetry.logs import ProcessInputs, add_context
 from ..telemetry.tracing import resumed
 from .jobs import (
+    DUMP_SIGNAL,
     JOBS,
     MAX_BYTES,
     NUMBER,
@@ -57,6 +59,9 @@ _PR_SET_PDEATHSIG = 1
 
 def main() -> None:
     """Import the application, then fork workers on request until the node disconnects."""
+    # A platform may signal every process, but the node decides when its workers end. Unlike SIG_IGN, a
+    # handler is not inherited by the programs that a task executes.
+    signal.signal(signal.SIGTERM, lambda *_: None)
     control = socket.socket(fileno=os.dup(0))
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
     Presence.barred = partial(
@@ -77,7 +82,7 @@ def main() -> None:
     workers: set[int] = set()
     try:
         while True:
-            command, descriptors, _, _ = socket.recv_fds(control, NUMBER.size, 1)
+            command, descriptors, _, _ = socket.recv_fds(control, NUMBER.size, 2)
             if not command:
                 break
             pid = NUMBER.unpack(command)[0]
@@ -85,7 +90,7 @@ def main() -> None:
                 workers.remove(pid)
                 control.sendall(NUMBER.pack(_kill(pid)))
             else:
-                pid = _fork(control, descriptors[0])
+                pid = _fork(control, *descriptors)
                 workers.add(pid)
                 control.sendall(NUMBER.pack(pid))
     finally:
@@ -111,12 +116,14 @@ def _kill(pid: int) -> int:
     return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
 
 
-def _fork(control: socket.socket, descriptor: int) -> int:
+def _fork(control: socket.socket, descriptor: int, dumps: int) -> int:
     _flush()
     os.set_inheritable(descriptor, False)
+    os.set_inheritable(dumps, False)
     if pid := os.fork():
         os.setpgid(pid, pid)
         os.close(descriptor)
+        os.close(dumps)
         return pid
     try:
         control.close()
@@ -127,6 +134,8 @@ def _fork(control: socket.socket, descriptor: int) -> int:
         # The worker's children must not inherit the socket, or the node would not notice the worker's death.
         null = os.open(os.devnull, os.O_RDONLY)
         run_in_forked_children(partial(os.dup2, null, descriptor, inheritable=False))
+        run_in_forked_children(partial(signal.signal, signal.SIGTERM, signal.SIG_DFL))
+        faulthandler.register(DUMP_SIGNAL, dumps, all_threads=False)
         _work(socket.socket(fileno=descriptor))
     finally:
         os._exit(1)

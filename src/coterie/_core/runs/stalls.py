@@ -61,13 +61,14 @@ class _Step:
     hiding: asyncio.TimerHandle | None = None
     blocked: dict[_StepBlockage, Stall] = field(default_factory=dict)
     """What blocks the current attempt, the oldest first."""
+    hang: Stall | None = None
 
     @property
     def wanted(self) -> Stall | None:
         """What should be stored."""
         if self.blocked:
             return next(iter(self.blocked.values()))
-        return None if self.is_hidden else self.carried
+        return self.hang or (None if self.is_hidden else self.carried)
 
     def carry(self, stall: Stall | None) -> None:
         self.carried = stall
@@ -98,7 +99,7 @@ class RunStalls:
                 continue
             position = key.removeprefix(prefix)
             stall = _stall_in(entry)
-            self._steps[position] = _Step(stored=stall, carried=stall)
+            self._steps[position] = _Step(stored=stall, carried=None if stall.hang else stall)
             writer.journal.keys.add(_index_key(writer.runs, writer.path, position, stall))
 
     def __contains__(self, position: str) -> bool:
@@ -132,6 +133,7 @@ class RunStalls:
         if step is not None:
             step.carry(None)
             step.blocked.clear()
+            step.hang = None
             await self._store(position, step)
 
     async def end_all(self) -> None:
@@ -163,6 +165,21 @@ class RunStalls:
         step = self._steps[position]
         step.carry(step.carried)
         step.hiding = asyncio.get_running_loop().call_later(_HIDE_AFTER_S, self._hide, position, step)
+        if step.stored is not None and step.stored.hang is not None:  # That attempt has ended with its node.
+            self._store_soon(position, step)
+
+    def show_hang(self, position: str, stall: Stall | None) -> None:
+        """Store that the current attempt at a step hangs, or no longer does."""
+        step = self._steps.get(position) if stall is None else self._steps.setdefault(position, _Step())
+        if step is None:
+            return
+        if stall is None or step.hang is None or replace(stall, updated=step.hang.updated) != step.hang:
+            step.hang = stall
+            self._store_soon(position, step)
+
+    def is_blocked(self, position: str) -> bool:
+        """Return whether the current attempt at a step shows a `Blockage`."""
+        return position in self._steps and bool(self._steps[position].blocked)
 
     def _hide(self, position: str, step: _Step) -> None:
         step.is_hidden = True
@@ -313,6 +330,22 @@ async def _has_stalled_child(runs: Runs, entry: StepRecord) -> bool:
         return False
     child = await runs.get(entry.name)
     return child is not None and not child.run.is_settled and await has_stalled_step(runs, child.run)
+
+
+async def find_hang(runs: Runs, run: RunRecord) -> Stall | None:
+    """Return the stall of an attempt that hangs, in a run or in a local descendant for which that waits."""
+    if run.is_settled:
+        return None
+    prefix = runs.keys.journal(run.path, run.progress.generation)
+    for entry in await read_all(runs.store, prefix):
+        if entry.key.startswith(prefix + _FOLDER):
+            if (stall := _stall_in(entry)).hang is not None:
+                return stall
+        elif entry.key.endswith(CHILD) and (link := read_record(entry.value)).name and not link.detail:
+            child = await runs.get(link.name)
+            if child is not None and (found := await find_hang(runs, child.run)) is not None:
+                return found
+    return None
 
 
 async def stalled_runs(runs: Runs, *, before: float) -> list[StalledWork]:

@@ -40,6 +40,14 @@ class ScheduleState(msgspec.Struct, frozen=True):
         return [] if self.record is None else self.record.parked
 
     @property
+    def last_success(self) -> float | None:
+        """When a tick last succeeded. If none has, the earliest time that is known of the schedule."""
+        if self.record is None:
+            return None
+        earliest = min([self.record.tick, *(run.tick for run in self.history)])
+        return max((run.ended for run in self.history if run.status is TickStatus.DONE), default=earliest)
+
+    @property
     def counts(self) -> dict[str, int]:
         """The number of ticks in the history, by status."""
         found: dict[str, int] = {}

@@ -20,7 +20,7 @@ from ..maps.draft import Draft
 from ..ports.store import ABSENT, ChangeBatch, version_of
 from ..runs.client import Runs
 from ..storage.reading import follow
-from .policy import Decided, ScheduleRecord, TickRecord, Wait, decide, has_times_of, read_record
+from .policy import BLOCKED_S, Decided, ScheduleRecord, TickRecord, Wait, decide, has_times_of, read_record
 from .schedule import Schedule
 
 _log = logging.getLogger("coterie.schedules")
@@ -66,6 +66,7 @@ class ScheduleRunner:
         self._known_since_s = 0.0
         self._followed = False
         self._is_waiting = False
+        self._warned_of = ""
         self._up_since_s: float | None = self._elapsed()
         """None once the record has had this node's times, so that two releases do not keep rewriting it."""
 
@@ -179,6 +180,7 @@ class ScheduleRunner:
         if isinstance(action, Wait) and stored and _open_runs(record) == _open_runs(stored):
             self._changed_at = self._elapsed()
             return record, action
+        self._warn_if_blocked(record)
         draft.expected[self._key] = version
         draft.put(self._key, ENCODER.encode(record))
         try:
@@ -191,6 +193,16 @@ class ScheduleRunner:
         if version > self._version:  # The watch may already have delivered a later version.
             self._cache_record(record, version, followed=True)
         return None
+
+    def _warn_if_blocked(self, record: ScheduleRecord) -> None:
+        blocker = record.blocker
+        if blocker is None or blocker.run == self._warned_of:
+            return
+        if record.tick - self._schedule._timing.next_after(blocker.tick) >= BLOCKED_S:
+            self._warned_of = blocker.run
+            _log.warning(
+                "the schedule %r skips its ticks, because %s goes on", self._schedule.name, blocker.run
+            )
 
     async def _wait_until_unblocked(self, record: ScheduleRecord, wait: Wait) -> None:
         """Wait until the run that blocks a due tick has finished, or until `wait` expires."""

@@ -13,7 +13,9 @@ from ..effects.stalls import mark_waiting_on
 from ..errors import Outcome, Unavailable
 from ..kernel.runtime import Runtime
 from ..ports.places import Place
+from ..ports.run_table import BlockingSession
 from ..storage.places import PlaceRecord
+from ..system.pg_locks import BLOCKING_SESSIONS
 from .connector import THE_DATABASE, Connector, Dialect, OwnSql, Sql, SqlResult
 from .engine_record import EngineIdentity, EngineRecord, engine_identity
 from .outbox import apply_row, is_plain_start, lane_of, time_in
@@ -195,7 +197,7 @@ class TablesBinding:
 
     async def _call_connected[T](self, work: Callable[[OwnSql], T]) -> T:
         def run() -> T:
-            with self.connector.connected() as sql, self.connector.needing_tables():
+            with self.connector.connected(may_use_reserve=True) as sql, self.connector.needing_tables():
                 return work(sql)
 
         return await self.call(run)
@@ -245,6 +247,12 @@ class TablesBinding:
             f"ORDER BY id LIMIT {limit:d}"
         )
         return [StuckRow(*row) for row in found.rows]
+
+    async def blocking_sessions(self) -> list[BlockingSession]:
+        """Return the sessions for whose locks others have long waited. Only PostgreSQL is asked."""
+        if self.connector.dialect is not Dialect.POSTGRESQL:
+            return []
+        return [BlockingSession(*row) for row in (await self.execute(BLOCKING_SESSIONS)).rows]
 
     async def stalled(self, wait_s: float) -> str | None:
         """Return the subject of the first unblocked row, if that row is still first after `wait_s`."""

@@ -4,7 +4,7 @@ import asyncio
 import gc
 import re
 from collections.abc import Awaitable, Callable, Generator, Sequence
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from functools import lru_cache, partial
 from typing import Any, cast
 from weakref import WeakKeyDictionary, WeakSet
@@ -335,13 +335,25 @@ class Alchemy(Connector):
         add_tables(metadata)
         metadata.create_all(self._engine)
 
-    def _check_out(self) -> sa.Connection:
+    def _check_out(self, stack: ExitStack, *, may_use_reserve: bool) -> sa.Connection:
+        """Return a connection. If it is from a pool of its own, `stack` disposes of that."""
+        engine = self._engine
         with as_coteries_work():
-            return self._engine.connect()
+            if not may_use_reserve or not _is_exhausted(engine.pool):
+                return engine.connect()
+            reserve = engine.pool.recreate()  # It has the same settings and listeners.
+            stack.callback(reserve.dispose)
+            return sa.Connection(engine, reserve.connect())
+
+    def connect(self) -> AbstractContextManager[OwnSql]:
+        return self._connect(may_use_reserve=False)
+
+    def connect_in_reserve(self) -> AbstractContextManager[OwnSql]:
+        return self._connect(may_use_reserve=True)
 
     @contextmanager
-    def connect(self) -> Generator[OwnSql]:
-        with self._check_out() as connection:
+    def _connect(self, *, may_use_reserve: bool) -> Generator[OwnSql]:
+        with ExitStack() as stack, self._check_out(stack, may_use_reserve=may_use_reserve) as connection:
             callbacks: set[AfterCommit] = set()
             connection.info[_AFTER_COMMIT] = callbacks
             yield _OwnConnection(connection, self._sessions)
@@ -401,13 +413,22 @@ class Alchemy(Connector):
         return isinstance(self._sessions.bind(), sa.Connection)
 
     def listener(self) -> tuple[Sql, Any, Callable[[], None]]:
-        connection = self._check_out().execution_options(isolation_level="AUTOCOMMIT")
-        driver = connection.connection.driver_connection
-        connection.detach()
+        with ExitStack() as stack:
+            connection = self._check_out(stack, may_use_reserve=True)
+            connection.execution_options(isolation_level="AUTOCOMMIT")
+            driver = connection.connection.driver_connection
+            connection.detach()
         return _Connection(connection), driver, connection.close
 
     def bridged[T](self, work: Callable[[], T]) -> Awaitable[T]:
         return on_callers_loop(partial(asyncio_extension().AsyncSession().run_sync, lambda _: work()))
+
+
+def _is_exhausted(pool: sa.Pool) -> bool:
+    """Return whether a checkout would have to wait."""
+    if not isinstance(pool, sa.QueuePool) or pool._max_overflow < 0:
+        return False
+    return pool.checkedout() >= pool.size() + pool._max_overflow
 
 
 def _note_commit(session: Session) -> None:

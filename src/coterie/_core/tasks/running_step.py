@@ -11,6 +11,7 @@ import msgspec
 from ..codec import text_digest
 from ..concurrency.deadlines import StoppableTimer
 from ..effects import Execution, Failed
+from ..effects.attempts import WatchedAttempt
 from ..effects.stalls import Blockage, MayStall
 from ..errors import Diverged, Outcome, Parked
 from ..ports.context import CURRENT, Call, RunInfo
@@ -119,6 +120,7 @@ class RunningStep(msgspec.Struct, frozen=True):
     execution: Execution | None = None
     """The execution of the current attempt, which knows whether the function has returned or failed."""
     timer: StoppableTimer | None = None
+    watched: WatchedAttempt | None = None
 
     def inputs(self) -> object:
         """See `HasInputs`."""

@@ -10,7 +10,7 @@ from ..ports.usage import Usage
 from ..replay.definition import Definitions
 from ..runs.client import Runs
 from ..runs.external_pool import ExternalPool
-from ..runs.ready_queues import EXTERNAL, THREADS
+from ..runs.ready_queues import EXTERNAL
 from ..tasks.block import RUNS, WorkflowBlock
 from ..telemetry import Family, Key, Reading, gauge
 from .metrics import BacklogSampler
@@ -82,8 +82,7 @@ class WorkerBlock(Block):
     def queues(self) -> Iterable[Usage]:
         yield self.worker.capacity.usage
         yield from self._sampler.slots.values()
-        if any(definition.pool == THREADS for definition in self._definitions.values()):
-            yield Usage("workflows", "threads", self.runtime.threads.busy, self.runtime.threads.size)
+        yield self.runtime.thread_slots.usage
 
     def _stalled_since(self) -> float | None:
         return self._sampler.stalled_since  # Runs store their stalls, so this covers the whole app.

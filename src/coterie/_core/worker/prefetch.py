@@ -78,9 +78,9 @@ class Prefetch:
             self._full.remove(pool)
             self._on_room()
 
-    async def acquire_thread(self, pool: str) -> None:
+    async def acquire_thread(self, pool: str, function: str) -> None:
         """Wait for a slot in the pool of threads, and take it for a step."""
-        await self._threads.acquire()
+        await self._threads.acquire(function)
         self._loads[pool].on_threads += 1
 
     def release_thread(self, pool: str) -> None:

@@ -12,7 +12,7 @@ from coterie._core.runs.client import Runs, StillEnding
 from coterie._core.runs.journal import read_detail
 from coterie._core.runs.ready_queues import EXTERNAL
 from coterie._core.runs.search import checked_filter, find_runs
-from coterie._core.runs.stalls import has_stalled_step, read_stalls
+from coterie._core.runs.stalls import find_hang, has_stalled_step, read_stalls
 from coterie._core.runs.state import ENDED, PENDING, RunRecord, Status
 from coterie._core.tasks.block import definitions_of
 from coterie._core.tasks.recovery import StoredReply, check_retry, has_acceptable_changes
@@ -176,6 +176,16 @@ def _may_be_given_up(step: TimelineStep) -> bool:
     return (waits_here or step.state in {"in progress", "next"}) and not step.step.startswith("undo ")
 
 
+async def _node_to_restart(runs: Runs, run: RunRecord) -> str:
+    """Return the node on which a thread of a run hangs, or has ignored an interruption."""
+    if run.status is Status.RUNNING and run.outcome.interrupting_claim > run.ownership.claims:
+        return run.ownership.node
+    stall = await find_hang(runs, run) if run.progress.began else None
+    return (
+        stall.hang.node if stall is not None and stall.hang is not None and stall.hang.is_on_a_thread else ""
+    )
+
+
 async def _ways_out(runs: Runs, inspected: Inspection) -> list[RunAction]:
     """Return the actions that end an open run. If the first may not get through, `terminate` follows."""
     run = inspected.run
@@ -194,6 +204,10 @@ async def _ways_out(runs: Runs, inspected: Inspection) -> list[RunAction]:
     then = f"undo {undo}" if undo else "end the run"
     # Any cancellation interrupts a task.
     has_body = not isinstance(definitions_of(runs.runtime.app).get(run.workflow), TaskDefinition)
+    if node := await _node_to_restart(runs, run):
+        effect = f"a thread cannot be interrupted, so restart the node {node}. Or {terminate.effect}"
+        cancel = RunAction("cancel", f"{then}, once its thread has returned or the node {node} is restarted")
+        return [*([] if run.is_being_undone else [cancel]), RunAction("terminate", effect)]
     if has_body and await has_stalled_step(runs, run):
         return [
             RunAction("cancel", f"give up the step that waits, and {then}", option="interrupt"),

@@ -269,10 +269,16 @@ def show(program: CliProgram, run: str) -> None:
         echo("")
         for line in lines(found.steps, shutil.get_terminal_size().columns, of_steps):
             echo(line)
-    if found.traceback:
-        echo("")
-        for line in found.traceback.splitlines():
-            echo(visible(line))
+    for line in _stack_lines(found):
+        echo(visible(line))
+
+
+def _stack_lines(run: RunDetail) -> Iterator[str]:
+    hang = None if run.wait is None else run.wait.hang
+    if hang is not None and hang.stack:
+        yield from ("", "It hangs here (most recent call last):", *hang.stack.splitlines())
+    if run.traceback:
+        yield from ("", *run.traceback.splitlines())
 
 
 def _decoded(texts: RunValues | StepValues) -> dict[str, object]:

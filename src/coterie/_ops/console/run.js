@@ -2,6 +2,7 @@
 
 import { h } from "./dom.js";
 import { duration, moment, nameOfRun } from "./format.js";
+import { highlightTraceback } from "./highlight.js";
 import { inspector, TOO_LARGE, tracebackPart, valuePart } from "./inspector.js";
 import { live } from "./live.js";
 import { address, param } from "./route.js";
@@ -111,9 +112,11 @@ function body(run, revision) {
   ];
 }
 
-/** The traceback of an error that no step has raised. @param {RunDetail} run */
+/** The stack of an attempt that hangs, or the traceback of an error that no step has raised. @param {RunDetail} run */
 function bodyPanel(run) {
   const { traceback } = run;
+  const stack = run.wait?.hang?.stack;
+  if (stack) return panel("Where it hangs", {}, part("Stack", block(highlightTraceback(stack))));
   if (!traceback || run.stopped_at !== null || stepsOf(run).some((step) => step.traceback === traceback))
     return null;
   return panel("Workflow body", { note: badge(run.status) }, tracebackPart(traceback));

@@ -130,7 +130,11 @@ function wait(run) {
   const { status, wait: stall, note, due, signals, started, queue } = run;
   if (stall) {
     const error = highlightError(stall.error);
-    return { "Waits for": capitalize(stall.waits_for), Since: earlier(stall.since), "Last error": error };
+    return {
+      "Waits for": capitalize(stall.waits_for),
+      Since: earlier(stall.since),
+      [stall.hang ? "Place" : "Last error"]: error,
+    };
   }
   const remarks = { Note: !signals.length && note && prose(capitalize(note)) };
   const open = stepsOf(run).filter(({ isOpen }) => isOpen);

@@ -79,7 +79,7 @@ def _arguments(names: tuple[str, ...]) -> list[str]:
 
 ENGINE_DOWN = ("engine_full", "engine_locked", "engine_unreachable")
 """The checks that can explain the failure of anything that needs the engine."""
-_WAITING = (*ENGINE_DOWN, "no_nodes")
+_WAITING = (*ENGINE_DOWN, "no_nodes", "blocking_transaction")
 
 CHECKS = DoctorChecks({
     "engine_full": DoctorCheck(
@@ -118,6 +118,27 @@ CHECKS = DoctorChecks({
         "critical", "locks", "coterie locks release TARGET --kind {kind} --token {token} --force {0}",
         "These tasks wait until one of them times out. Releasing one lock frees the others; its holder's "
         "fenced writes are then refused.",
+    ),
+    "blocking_transaction": DoctorCheck(
+        "critical", "engine", "SELECT pg_terminate_backend({0});",
+        "Each statement that waits holds a connection, and often a thread, until other work has none. End "
+        "that transaction, or end its session with this SQL in that database.",
+    ),
+    "threads_hung": DoctorCheck(
+        "critical", "nodes", "coterie status TARGET",
+        "Such a node runs no plain code, and leaves its partitions and new runs to the nodes that can. Fix "
+        "what the code waits for, or restart the node. More nodes would only hang too.",
+        causes=("blocking_transaction",),
+    ),
+    "code_hangs": DoctorCheck(
+        "warning", "workflows", "coterie runs show TARGET RUN",
+        "Nothing ends this wait. Give the call at that place a timeout. If the work may take this long, "
+        "declare that with `timeout_s`.",
+        causes=(*ENGINE_DOWN, "blocking_transaction"),
+    ),
+    "schedule_blocked": DoctorCheck(
+        "warning", "schedules", "coterie runs show TARGET {0}",
+        "The schedule starts nothing until that run ends. The command says where it is, and how to end it.",
     ),
     "runs_failing": DoctorCheck(
         "warning", "workflows", "coterie runs count TARGET --status=failed --task={name}",
@@ -271,7 +292,7 @@ CHECKS = DoctorChecks({
         "New runs and other messages stay in the table coterie_outbox until a node relays them; none is "
         "lost. Check that a node is running and can connect to your database, and that no open transaction "
         "has locked that table.",
-        causes=ENGINE_DOWN,
+        causes=(*ENGINE_DOWN, "blocking_transaction"),
     ),
     "outbox_stuck": DoctorCheck(
         "warning", "workflows", "DELETE FROM coterie_outbox WHERE id = {0};",
@@ -306,6 +327,10 @@ CHECKS = DoctorChecks({
         "Acknowledged writes may vanish, and effects may then happen twice. docs/reference/engines.md "
         "names the "
         "setting that turns syncing on.",
+    ),
+    "missing_index": DoctorCheck(
+        "warning", "engine", "coterie migrate TARGET",
+        "Work gets slower with each row. The command builds the index while the nodes go on.",
     ),
     "store_outgrown": DoctorCheck(
         "warning", "engine", "coterie data copy TARGET postgresql://HOST/DATABASE",
@@ -351,7 +376,8 @@ CHECKS = DoctorChecks({
 })  # fmt: skip
 
 CAUSES = (
-    *ENGINE_DOWN, "engine_was_away", "no_nodes", "node_silent", "partition", "crash_loop", "node_flapping",
-    "link_flapping", "node_dead", "node_restarted", "engine_slow", "node_slow",
+    *ENGINE_DOWN, "engine_was_away", "no_nodes", "blocking_transaction", "node_silent", "partition",
+    "crash_loop", "node_flapping", "link_flapping", "node_dead", "node_restarted", "engine_slow",
+    "node_slow",
 )  # fmt: skip
 """The checks whose findings may explain other findings. More fundamental causes come first."""

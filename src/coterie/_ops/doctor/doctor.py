@@ -22,11 +22,12 @@ from coterie._core.runs.client import Runs
 from coterie._core.runs.filters import Filter
 from coterie._core.runs.history_limit import long_histories
 from coterie._core.runs.search import find_runs
-from coterie._core.runs.stalls import stalled_runs
+from coterie._core.runs.stalls import find_hang, stalled_runs
 from coterie._core.runs.state import Status
 from coterie._core.runs.table_storage import TableStorage
 from coterie._core.schedules import Schedule, Schedules
 from coterie._core.schedules.inspection import schedule_states
+from coterie._core.schedules.policy import BLOCKED_S
 from coterie._core.sql.binding import TablesBinding
 from coterie._core.sql.tables import BaseTables
 from coterie._core.telemetry.failures import RECENT_S, Failing
@@ -40,6 +41,7 @@ from .api_keys import expiring_keys
 from .backlogs import LAG_S, backlogs
 from .checks import Finding
 from .diagnosis import MAX_COUNTED, Facts, diagnose
+from .hangs import BlockedSchedule
 
 _ENGINE_TIMEOUT_S = 5.0
 
@@ -158,6 +160,9 @@ async def _sessions(runtime: Runtime, facts: Facts) -> None:
         facts.oldest_transaction = await runs.storage.table.oldest_transaction()
         facts.oldest_replica = await runs.storage.table.oldest_replica()
         facts.connections = await runs.storage.table.connections()
+        facts.missing_indexes = await runs.storage.table.missing_indexes()
+        for session in await runs.storage.table.blocking_sessions():
+            facts.blocking.setdefault(session, "the engine's database")
 
 
 async def _nodes(runtime: Runtime, facts: Facts) -> None:
@@ -188,6 +193,16 @@ async def _coordination(runtime: Runtime, facts: Facts) -> None:
     facts.schedules = await schedule_states(runtime.app.declared(Schedule).values())
     for stored in runtime.app.declared(Schedules).values():
         facts.schedules += await schedule_states(await stored._failing(MAX_COUNTED))
+    for state in facts.schedules:
+        if state.record is not None and (blocker := state.record.blocker) is not None:
+            since = state.schedule._timing.next_after(blocker.tick)
+            if facts.now - since >= BLOCKED_S:
+                runs = runtime.bindings[Runs]
+                run = await runs.get(blocker.run)
+                stall = None if run is None else await find_hang(runs, run.run)
+                facts.blocked_schedules.append(
+                    BlockedSchedule(state.schedule.name, blocker.run, since, stall)
+                )
 
 
 async def _workflows(runtime: Runtime, facts: Facts) -> None:
@@ -249,6 +264,7 @@ def _undeclared(runs: Runs, groups: Iterable[ErrorGroup]) -> list[ErrorGroup]:
 
 async def _outbox(runtime: Runtime, facts: Facts, tables: BaseTables) -> None:
     binding: TablesBinding = runtime.bindings[TablesBinding, tables._connector]
+    facts.blocking |= dict.fromkeys(await binding.blocking_sessions(), f"the database of {tables._source}")
     stuck = await binding.stuck(MAX_COUNTED)
     stalled = await binding.stalled(TIMEOUT_S.get())
     facts.outboxes[tables._source] = stuck, stalled

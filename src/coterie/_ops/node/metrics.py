@@ -14,6 +14,7 @@ from coterie._core.version import __version__
 from ..http import Gateway, HttpServer
 from ..reports import process
 from ..reports.history import DETAIL, FRAME_S, SUMMARIES, MetricHistory, Snapshot
+lazy from ..doctor.export import FindingsSampler
 
 _PROBE_S = 0.25
 
@@ -35,6 +36,7 @@ class NodeMetrics:
         )
         self._lag = Histogram("coterie_loop_lag_seconds", "How late the event loop ran a timer.")
         self._worst_lag_s = 0.0
+        self._findings: FindingsSampler | None = None
         DETAIL.answer(runtime, lambda period: self._history.detail(self._snapshot(), period))
         SUMMARIES.answer(runtime, lambda periods: self._history.summaries(self._snapshot(), periods))
 
@@ -63,6 +65,8 @@ class NodeMetrics:
         kinds = (kind for block in self._runtime.blocks for kind in block.work)
         families = [family for kind in kinds for family in kind.families(readings)]
         families += (*self._runtime.collect(), *self._own(), *self._engines(), *gateway)
+        if self._runtime.node:
+            families += self._sampled_findings()
         if not self._simulated:
             families += process.process_families()
         overflow = counter(
@@ -71,6 +75,12 @@ class NodeMetrics:
             sum(family.overflow for family in families),
         )
         return [*families, overflow]
+
+    def _sampled_findings(self) -> Iterable[Family]:
+        if self._findings is None:  # The doctor costs reads, so it begins only with the first scrape.
+            self._findings = FindingsSampler(self._runtime)
+            self._background.run("asking the doctor", self._findings.run)
+        return self._findings.collect()
 
     def _own(self) -> Iterator[Family]:
         runtime = self._runtime

@@ -16,6 +16,7 @@ from coterie._core.concurrency.background import Background, wait_at_most
 from coterie._core.effects.stalls import StalledWork
 from coterie._core.errors import CoterieError
 from coterie._core.kernel.runtime import Block, Runtime
+from coterie._core.node.hangs import HangBlock
 from coterie._core.ports.store import RemembersFailure
 from coterie._core.runs.external_pool import ExternalPool
 from coterie._core.telemetry.failures import RECENT_S, Failing
@@ -78,7 +79,8 @@ class Health(msgspec.Struct, frozen=True, kw_only=True):
     worker_silent_s: float = 0.0
     """The seconds since the node last heard from its `ExternalWorker`."""
     stalled: list[StalledWork] = []
-    """The node's oldest stalls. They do not include those of runs, which are stored."""
+    """The node's oldest stalls. Those of runs are stored, and are included only if an attempt hangs."""
+    has_only_hung_threads: bool = False
 
 
 HEALTH = NodeRequest[float, Health]("health")
@@ -162,6 +164,7 @@ class HealthBlock(Block):
             dropped_lines=LogHandler.dropped if received - LogHandler.dropped_at < RECENT_S else 0,
             worker_silent_s=external.silent_s(),
             stalled=self._oldest_stalls(),
+            has_only_hung_threads=self.runtime.block(HangBlock).has_only_hung_threads,
         )
 
     def _oldest_stalls(self) -> list[StalledWork]:

@@ -23,7 +23,7 @@ from ..external.consumer_groups import GroupMember
 from ..partitions.groups import Ownership
 from ..publishing.publisher import Publisher
 from .checkpoints import PARENT_POLL_S, ProgressCheckpoint, keys_pending_in_parent
-from .delivery import Deliverer, HandlerTask
+from .delivery import Deliverer, HandlerTask, SlowCall
 from .failures import FailureHandler
 from .fetching import Fetcher
 from .handling import EventHandler
@@ -134,6 +134,7 @@ class _Dispatcher:
         self._subscription = handler.subscription
         self._threads = handler.threads
         self._checkpoint = checkpoint
+        self._attempts = runtime.attempts
         self._loop = asyncio.get_running_loop()
         self._background = Background(runtime.ports.entropy.random)
         self._tasks: dict[HandlerTask, asyncio.Task[None]] = {}
@@ -256,7 +257,11 @@ class _Dispatcher:
 
     async def _work(self, task: HandlerTask) -> None:
         try:
-            failure = await self._attempt(task)
+            try:
+                failure = await self._attempt(task)
+            finally:
+                task.has_returned = True
+                self._stop_watching(task)
             if failure is not None:
                 await self._failures.recover(task, failure)
         except Exception as error:  # noqa: BLE001 - `run` raises it
@@ -299,6 +304,11 @@ class _Dispatcher:
             return
         subscription = self._subscription
         took_s = self._loop.time() - task.began
+        if task.watched is not None and task.watched.scope is not task.scope:
+            self._stop_watching(task)
+        if took_s >= min(_TICK_S, subscription.timeout_s) and task.watched is None and not task.has_returned:
+            task.watched = SlowCall(self.deliverer.handler, task, self._tasks[task])
+            self._attempts.begin(task.watched)
         if took_s >= _TICK_S and not subscription._batches:
             self.progress.stuck[task.queue.key] = task.queue
         if took_s < subscription.timeout_s:
@@ -312,6 +322,11 @@ class _Dispatcher:
         task.interrupted = always_retried(timeout)
         task.began = self._loop.time()  # It is cancelled again if its clean-up takes as long.
         self._tasks[task].cancel()
+
+    def _stop_watching(self, task: HandlerTask) -> None:
+        if task.watched is not None:
+            self._attempts.end(task.watched, has_failed=task.interrupted is not None)
+            task.watched = None
 
     async def _follow_parent(self) -> None:
         while self.progress.held:

@@ -14,6 +14,7 @@ import msgspec
 
 from coterie._core.concurrency.thread_slots import SlotQueue
 from coterie._core.concurrency.threads import ATTEMPT_THREADS, AttemptThreads
+from coterie._core.effects.attempts import AttemptName, WatchedAttempt
 from coterie._core.effects.outages import retry_during_outage
 from coterie._core.effects.pages import Tries
 from coterie._core.effects.supervisor import SUSPECT, Again, Failed
@@ -44,6 +45,9 @@ class HandlerTask(msgspec.Struct, eq=False):
     began: float = 0.0
     interrupted: Exception | None = None
     """Why the handler was cancelled."""
+    watched: SlowCall | None = None
+    has_returned: bool = False
+    """Whether the task will call the handler no more."""
     threads: AttemptThreads = msgspec.field(default_factory=AttemptThreads)
     """Tracks the threads that the handler starts in a first attempt, before it has an `Execution`."""
 
@@ -52,6 +56,28 @@ class HandlerTask(msgspec.Struct, eq=False):
         """Whether a thread started by this task's handler is still running."""
         built = None if self.scope is None else self.scope.built
         return self.threads.are_running or (built is not None and built.threads.are_running)
+
+
+class SlowCall(WatchedAttempt):
+    """A call of a handler that has lasted long enough to be watched."""
+
+    def __init__(self, handler: EventHandler, task: HandlerTask, running: asyncio.Task[None]) -> None:
+        built = None if task.scope is None else task.scope.built
+        threads = built.threads if built is not None and built.threads.are_running else task.threads
+        super().__init__(running, threads, task.began)
+        self.scope: EventExecution | None = task.scope
+        self.takes_slot = handler.threads is not None
+        self._handler = handler
+
+    @property
+    def name(self) -> AttemptName:
+        subscription = self._handler.subscription
+        command = ("topics", "TARGET", subscription.topic.name)
+        return AttemptName(self._handler.title, f"the subscription {subscription.name}", command)
+
+    @property
+    def deadline(self) -> float:
+        return self.began + self._handler.subscription.timeout_s
 
 
 class Refused(Exception):
@@ -128,7 +154,7 @@ class Deliverer:
         """Wait for a thread before taking an event, so that the wait does not count against its timeout."""
         self.awaiting_threads += 1
         try:
-            await threads.acquire()
+            await threads.acquire(self.handler.title)
         finally:
             self.awaiting_threads -= 1
         self.end_time_slice()

@@ -79,6 +79,8 @@ class EventHandler:
 
     def __init__(self, runtime: Runtime, subscription: Subscription[Any], counter: Counter) -> None:
         self.subscription: Subscription[Any] = subscription
+        self.title: str = f"the handler {subscription.name!r}"
+        """See `AttemptName.function`."""
         self.observed: bool = runtime.operations.observed("handle")
         self.meter: Meter = runtime.bindings[Meter, subscription]
         self.threads: SlotQueue | None = None

@@ -24,6 +24,7 @@ from ...ports.engine import SchemaPlan
 from ...ports.store import Entry
 from .config import PostgresConfig
 from .connection import connect, error_of
+from .indexes import VALID_INDEXES, missing_indexes
 from .schema import check_format, check_sequences, lock_key
 from .scripts import ROUTINES_REVISION, in_schema, read_routines, read_script
 
@@ -107,13 +108,27 @@ class PostgresMigrations:
             if not (await self._plan(connection)).sql:
                 return
             applier = _Applier(connection, observer, self._config.schema, report)
-            for statement in self._additions:
+            for statement in await self._statements(connection):
                 index = _INDEX.match(statement)
                 if index is None:
                     await applier.commit(statement)
                 else:
                     await applier.build_index(index[1], statement)
-            await applier.commit(self._routines())
+
+    async def _is_migrated(self, connection: Any) -> bool:
+        revision = await connection.fetchval(f"SELECT routines FROM {self._config.schema}.meta")
+        return bool(revision >= ROUTINES_REVISION)
+
+    async def _missing_indexes(self, connection: Any) -> dict[str, str]:
+        rows = await connection.fetch(in_schema(VALID_INDEXES, self._config.schema))
+        return missing_indexes({name for (name,) in rows}, is_migrated=await self._is_migrated(connection))
+
+    async def _statements(self, connection: Any) -> list[str]:
+        missing = await self._missing_indexes(connection)
+        statements = [in_schema(each, self._config.schema) for each in missing.values()]
+        if not await self._is_migrated(connection):
+            statements += (*self._additions, self._routines())
+        return statements
 
     async def _plan(self, connection: Any) -> SchemaPlan:
         schema = self._config.schema
@@ -122,15 +137,17 @@ class PostgresMigrations:
         meta = await connection.fetchrow(f"SELECT * FROM {schema}.meta")
         check_format(self._config, meta)
         await check_sequences(self._config, connection.fetch)
-        if meta["routines"] >= ROUTINES_REVISION:
+        descriptions = [f"the missing index {name}" for name in await self._missing_indexes(connection)]
+        if meta["routines"] < ROUTINES_REVISION:
+            descriptions.append(f"revision {ROUTINES_REVISION}: new tables, stored procedures and views")
+        if not descriptions:
             return SchemaPlan()
-        description = f"revision {ROUTINES_REVISION}: new tables, stored procedures and views"
-        return SchemaPlan((description,), self._script())
+        return SchemaPlan(tuple(descriptions), self._script(await self._statements(connection)))
 
-    def _script(self) -> str:
+    def _script(self, statements: list[str]) -> str:
         schema = self._config.schema
         parts = ["-- Run this with `psql --set ON_ERROR_STOP=1`. If a lock times out, run it again.\n"]
-        for statement in (*self._additions, self._routines()):
+        for statement in statements:
             index = _INDEX.match(statement)
             if index is None:
                 parts.append(_in_transaction(statement, schema, _LOCK_TIMEOUTS_MS[0]))

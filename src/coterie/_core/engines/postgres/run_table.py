@@ -12,6 +12,7 @@ import msgspec
 from ...concurrency.background import ignore_error
 from ...errors import CoterieError, Outcome
 from ...ports.run_table import (
+    BlockingSession,
     Claim,
     ClaimResult,
     ConnectionLimit,
@@ -31,12 +32,14 @@ from ...ports.run_table import (
     TimedKey,
 )
 from ...ports.store import Entry
+from ...system.pg_locks import BLOCKING_SESSIONS
 from ..common.prefixes import prefix_upper_bound
 from .database import AdHocQuery, PostgresDatabase
+from .indexes import VALID_INDEXES, missing_indexes
 from .operations import ClaimOperation
 from .poller import Poller
 from .run_search import COUNT_UP_TO, LATEST, SAMPLE, Search
-from .scripts import KEY_LIMITS_REVISION, in_schema
+from .scripts import KEY_LIMITS_REVISION, ROUTINES_REVISION, in_schema
 from .store import PostgresStore
 
 _CLAIMED = """
@@ -234,6 +237,14 @@ class PostgresRunTable:
     async def key_backlogs(self, app: str, prefix: str, *, limit: int) -> list[KeyBacklog]:
         rows = await self._search(_KEY_BACKLOGS, app, prefix, prefix_upper_bound(prefix), limit)
         return [KeyBacklog(*row) for row in rows]
+
+    async def missing_indexes(self) -> list[str]:
+        [[revision]] = await self._database.query("SELECT routines FROM coterie.meta")
+        valid = {name for (name,) in await self._database.query(VALID_INDEXES)}
+        return list(missing_indexes(valid, is_migrated=revision >= ROUTINES_REVISION))
+
+    async def blocking_sessions(self) -> list[BlockingSession]:
+        return [BlockingSession(*row) for row in await self._database.query(BLOCKING_SESSIONS)]
 
     async def has_key_limits(self) -> bool:
         [[revision]] = await self._database.query("SELECT routines FROM coterie.meta")

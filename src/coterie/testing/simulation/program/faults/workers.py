@@ -41,6 +41,9 @@ class _SimulatedWorkers(Workers):
         self._injector = injector
         self._exceptions = exceptions
 
+    async def warm(self) -> None:
+        """Do nothing, because there is no template."""
+
     async def _call(self, job: Job, request: JobRequest) -> JobReply:
         host = socket.gethostname()
         name = job.declared.name
