@@ -27,19 +27,25 @@ webhooks = app.queue("webhooks", per_key=1)
 indexing = app.queue("indexing", per_key=1)
 tokens = RateLimit(app, "tokens", rate=1000, per=timedelta(days=1), burst=1000)
 
-requests = Counter[str]()
+
+class Crm:
+    """Stands in for an outside API, which refuses every second request of a customer."""
+
+    def __init__(self) -> None:
+        self._requests = Counter[str]()
+
+    async def get(self, customer: str) -> tuple[int, str]:
+        self._requests[customer] += 1
+        if self._requests[customer] % 2:
+            return 429, "1"
+        return 200, f"The contacts of {customer}. " * 20
 
 
-async def call_crm(customer: str) -> tuple[int, str]:
-    """Stand in for an outside API, which refuses every second request of a customer."""
-    requests[customer] += 1
-    if requests[customer] % 2:
-        return 429, "1"
-    return 200, f"The contacts of {customer}. " * 20
+crm = Crm()
 
 
 async def fetch(customer: str) -> str:
-    status, body = await call_crm(customer)
+    status, body = await crm.get(customer)
     if status == 429:
         raise RateLimited("the CRM is busy", retry_after_s=float(body))
     return body

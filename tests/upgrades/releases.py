@@ -51,6 +51,13 @@ def finish(engine: str) -> None:
     run_bookshop(sys.executable, "finish", engine)
 
 
+def execute_with_psql(engine: str, script: str) -> None:
+    """Run a script as an administrator would."""
+    postgres = find("postgres")
+    command = [postgres.path.resolve().with_name("psql"), "--set=ON_ERROR_STOP=1", engine.partition("?")[0]]
+    subprocess.run(command, input=script, text=True, env=os.environ | postgres.environment(), check=True)
+
+
 def execute(engine: str, sql: str) -> None:
     """Execute statements in a PostgreSQL engine's schema."""
     server, _, schema = engine.partition("?schema=")

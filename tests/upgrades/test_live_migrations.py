@@ -4,16 +4,13 @@ The current release adds no column or index to its tables, so these tests add wh
 """
 
 import asyncio
-import os
-import subprocess
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 import psycopg
 import pytest
 import servers
-from lab.servers.registry import find
-from releases import execute
+from releases import execute, execute_with_psql
 
 from coterie import App
 from coterie._core.concurrency.background import cancel_and_wait
@@ -117,9 +114,6 @@ async def test_the_script_for_an_administrator_also_replaces_an_unusable_index(s
     direct = f"{site.server}?schema={site.schema}"
     execute(direct, "CREATE INDEX run_rows_later ON run_rows (ended)")
     execute(direct, "UPDATE pg_index SET indisvalid = false WHERE indexrelid = 'run_rows_later'::regclass")
-    postgres = find("postgres")
-    command = [postgres.path.resolve().with_name("psql"), "--set=ON_ERROR_STOP=1", site.server]
-    environment = os.environ | postgres.environment()
-    await asyncio.to_thread(subprocess.run, command, input=script, text=True, env=environment, check=True)
+    await asyncio.to_thread(execute_with_psql, site.server, script)
     assert site.has_valid_index
     assert site.value("SELECT routines FROM meta") == ROUTINES_REVISION

@@ -15,7 +15,18 @@ import servers
 from commands import Ran, coterie
 from confluent_kafka import Consumer, KafkaException, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
-from releases import BOOKSHOP, RELEASES, dump, environment, execute, finish, python, python_of, run_bookshop
+from releases import (
+    BOOKSHOP,
+    RELEASES,
+    dump,
+    environment,
+    execute,
+    execute_with_psql,
+    finish,
+    python,
+    python_of,
+    run_bookshop,
+)
 from stored_samples import bookshop_of, restore
 
 from coterie import App
@@ -304,7 +315,7 @@ def test_a_check_changes_nothing_and_a_migration_is_applied_once(old: str) -> No
 def test_the_printed_sql_gives_the_schema_of_a_new_engine(release: str, postgres_url: str) -> None:
     old = postgres_url
     restore(release, old)
-    execute(old, run(old, "migrate", "--sql").stdout)
+    execute_with_psql(old, run(old, "migrate", "--sql").stdout)
     new = servers.postgres_url()
     run(new, "migrate")
     execute(

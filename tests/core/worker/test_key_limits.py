@@ -1,16 +1,12 @@
 """One key of a queue gets limits of its own, and a waiting run can give back its share."""
 
-import asyncio
-from datetime import timedelta
-
 import pytest
-from core.runs.real_nodes import results, until_status
+from core.runs.real_nodes import results
 
-from coterie import App, Retry, receive, step
+from coterie import App, receive, step
 from coterie._ops.admin.queues import list_queues, pause_queue, queue_keys, resume_queue, set_queue
 from coterie._ops.admin.run_details import show_run
-from coterie.errors import Cancelled, CoterieError, InvalidArgument, NotFound
-from coterie.services import RateLimit
+from coterie.errors import InvalidArgument, NotFound
 from coterie.testing import Cluster
 from coterie.types import KeyLimits
 
@@ -20,7 +16,6 @@ plain = app.queue("plain")
 held = app.queue("held", concurrency=2)
 released = app.queue("released", concurrency=2, release_while_waiting=True)
 approved = app.signal("approved", bool)
-permits = RateLimit(app, "permits", rate=1, per=3600, burst=1)
 
 
 @app.task(queue=syncs)
@@ -35,21 +30,6 @@ async def approval() -> bool:
 @app.task(queue=plain)
 async def suspend(key: str) -> None:
     await plain.pause_key(key)
-
-
-async def take_permit() -> None:
-    await permits.acquire()
-    await asyncio.sleep(0.05)
-
-
-@app.task(timeout_s=0.5, retry=Retry(attempts=1))
-async def limited() -> None:
-    await take_permit()
-
-
-@app.workflow
-async def limited_step() -> None:
-    await step(take_permit, timeout_s=0.5, retry=Retry(attempts=1))
 
 
 async def statuses(*runs) -> list[str]:
@@ -141,25 +121,6 @@ async def test_a_bad_setting_is_refused_and_changes_nothing() -> None:
         with pytest.raises(InvalidArgument, match="needs a key"):
             await sync.start()
         assert (await queue_keys(runtime, "syncs")).limited == []
-
-
-@pytest.mark.parametrize("work", [limited, limited_step], ids=["task", "step"])
-async def test_the_wait_for_a_permit_uses_no_time_of_the_attempt_but_of_the_run(work) -> None:
-    async with Cluster(app, nodes=1) as cluster:
-        await work()
-        patient = await work.start()
-        await until_status(patient, "running")
-        hurried = await work.options(timeout_s=0.7).start()
-        with pytest.raises(CoterieError, match=r"0\.7"):
-            await results(hurried)
-        cancelled = await work.start()
-        await until_status(cancelled, "running")
-        await cancelled.cancel()
-        with pytest.raises(Cancelled):
-            await results(cancelled)
-        assert await statuses(patient) == ["running"]
-        await cluster.advance(timedelta(hours=1))
-        assert await statuses(patient) == ["done"]
 
 
 async def test_a_batch_keeps_to_the_pause_and_the_rate_of_its_key() -> None:

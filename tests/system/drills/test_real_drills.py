@@ -284,7 +284,7 @@ async def test_a_blocked_node_names_the_place_and_exits_until_the_run_is_parked(
             )
             if node.poll() is None:
                 break
-            assert node.returncode == 70
+            assert node.returncode == 75
     assert status_of("fetch_prices/1") == "parked"
     assert re.search(r"the event loop is blocked at shop.py:\d+ in fetch_prices", Path("log").read_text())
 

@@ -95,3 +95,15 @@ def test_a_retry_that_continues_a_pivot_refuses_a_cancellation() -> None:
     renamed = Part("task", "1", variant="former_names", fault="cancel")
     program = Part("sequence", parts=(Part("child", "2", (renamed,), pivot=True),))
     assert set(simulated([program] * 20)) == {""}
+
+
+@pytest.mark.parametrize(
+    "first",
+    [100_024_800, 110_045_480],
+    ids=[
+        "a chosen id is free after the retry of a distant ancestor",
+        "a step whose branch now loses is undone",
+    ],
+)
+def test_a_batch_whose_timing_is_rare_keeps_the_rules(first: int) -> None:
+    assert set(simulated([draw(seed) for seed in range(first, first + 20)])) == {""}

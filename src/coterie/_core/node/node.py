@@ -65,7 +65,6 @@ class Node:
         self.runtime: Runtime
         """The node's running blocks. Set by `start`."""
         self._metrics: NodeMetrics
-        self._watchdog: LoopWatchdog
         self._given = ports
         self._blocks = tuple(blocks)
         self._observers = tuple(observers)
@@ -113,12 +112,12 @@ class Node:
                 await self._http.start(self._metrics, self._stack)
             await runtime.run()
             self._metrics.start()
-            self._watchdog = LoopWatchdog(runtime.lease_s)
+            watchdog = runtime.bindings[LoopWatchdog] = LoopWatchdog(runtime.lease_s)
             if not runtime.ports.is_for_tests and not getattr(
                 asyncio.get_running_loop(), "virtual_time", False
             ):
-                self._watchdog.start()
-                self._stack.callback(self._watchdog.stop)
+                watchdog.start()
+                self._stack.callback(watchdog.stop)
         except BaseException:
             await self.close()
             raise

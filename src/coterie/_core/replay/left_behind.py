@@ -1,7 +1,7 @@
 """Finds the undos of the steps that had finished before a retry, and that the body has not reached again.
 
-A retry starts the timers again, so the run can fail or be cancelled before it gets as far as before. A second
-body then runs ahead, on the recorded outcomes and without waiting. Nothing that it calls is executed. No I/O.
+A retry starts the timers again, so the run can end before it gets as far as before. A second body then runs
+ahead, on the recorded outcomes and without waiting. Nothing that it calls is executed. No I/O.
 """
 
 from collections.abc import Callable, Collection
@@ -15,6 +15,7 @@ from .saga_rules import Records, first_number, left_behind
 
 _MAX_TIMERS = 10_000
 """A body may sleep in an endless loop."""
+_MAX_WINNERS = 200
 
 
 def find_left_behind(
@@ -37,6 +38,21 @@ def find_left_behind(
         _run_ahead(replayer, later)
     wanted = left_behind(records)
     return [call for call in replayer.body.to_undo() if call.position in wanted]
+
+
+def find_overtaken(replayer_of: Callable[[Records], Replayer], records: Records) -> list[StepCall]:
+    """Like `find_left_behind`, for a body that has succeeded, because another branch has won this time.
+
+    Without the outcome of the winner, the body gets as far as before. That is one of the latest calls.
+    """
+    wanted = len(left_behind(records))
+    finished = [at for at, record in ordered_records(records).items() if not read_detail(record.detail).until]
+    found: list[StepCall] = []
+    for position in reversed(finished[-_MAX_WINNERS:]):
+        found = max(found, find_left_behind(replayer_of, records, [position]), key=len)
+        if len(found) == wanted:
+            break
+    return found
 
 
 def _run_ahead(replayer: Replayer, outcomes: Records) -> None:

@@ -7,7 +7,7 @@ from ..effects.error_registry import ErrorRegistry
 from ..errors import Diverged, InvalidArgument
 from ..runs.causes import Cause
 from ..runs.exceptions import MustPark
-from ..runs.journal import CANCEL, UNDO, StepDetail, is_undone, read_detail, step_numbers
+from ..runs.journal import CANCEL, UNDO, OnRetry, StepDetail, is_undone, read_detail, step_numbers
 from ..runs.state import RunRecord
 from .body import BODY_RAISED, Body
 from .commands import Recorded, StepCall, UndoCall, WaitCall
@@ -157,6 +157,8 @@ class Replayer:
 
     def _record_undo(self, position: str, undo: StepRecord, detail: StepDetail) -> None:
         """Handle an undo that the body does not ask for. Unless the run is being undone, it must stop."""
+        if self._is_overtaken(position):
+            return
         self.undone.append(position)
         call = self.body.undoable.get(position) or self.body.open.get(position)
         if detail.is_start and isinstance(call, StepCall):
@@ -166,6 +168,12 @@ class Replayer:
                 f"the step {undo.name.removeprefix('undo ')!r} was undone, but the body relies on it now. "
                 "A retry runs it again, with a new key"
             )
+
+    def _is_overtaken(self, position: str) -> bool:
+        """Return whether the body has succeeded without reaching a step from before a retry again."""
+        has_succeeded = self.body.ended is not None and self.body.ended.error is None
+        detail = self._details.get(position)
+        return has_succeeded and detail is not None and detail.on_retry is OnRetry.REUSE
 
     def _record_unmatched(self, position: str, record: StepRecord, detail: StepDetail) -> None:
         """Handle a record that matches no open call. A call that differs only in arguments still gets it."""

@@ -20,8 +20,8 @@ _log = logging.getLogger("coterie.node")
 _TICK_S = 1.0
 _LOG_AFTER_S = 10.0
 _MIN_EXIT_AFTER_S = 30.0
-_EXIT_STATUS = 70
-"""`EX_SOFTWARE` of sysexits.h."""
+_EXIT_STATUS = 75
+"""`EX_TEMPFAIL` of sysexits.h."""
 _DEBUGGERS = ("bdb", "pdb", "pydevd")
 
 
