@@ -8,7 +8,6 @@ import logging
 import os
 import sys
 import threading
-import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
@@ -119,8 +118,10 @@ class Reporter:
     def _keep_reporting_stacks(self) -> None:
         """Tell the node where the long tasks are. It cannot ask, and a signal would disturb their calls."""
         earlier: set[Ticket | None] = set()
+        never_free = unpatched("_thread", "allocate_lock", threading.Lock)()
+        never_free.acquire()
         while self._watched_pid:
-            unpatched("time", "sleep", time.sleep)(_REPORT_STACKS_S)
+            never_free.acquire(timeout=_REPORT_STACKS_S)  # Under gevent, `sleep` would create a hub here.
             running = self._running.copy()
             for ticket in filter(None, earlier & running.keys()):
                 with suppress(OSError):

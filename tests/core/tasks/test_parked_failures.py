@@ -341,3 +341,26 @@ def test_a_crash_at_every_commit(phase: str, then: str, applied_after_s: float) 
 
     commits = next(each for each in itertools.count() if not simulate(lambda: scenario(each)))  # noqa: B023
     assert commits >= 5
+
+
+async def test_the_filter_by_error_finds_parked_runs(engine_url: str) -> None:
+    parking = App("parking")
+
+    @parking.task(retry=ONCE)
+    async def look_up() -> None:
+        raise KeyError("vat")
+
+    @parking.workflow(failed="park")
+    async def in_a_step() -> None:
+        await step(look_up)
+
+    @parking.workflow
+    async def in_the_body() -> None:
+        raise ZeroDivisionError
+
+    async with Cluster(parking, nodes=1, engine=engine_url) as cluster:
+        await in_a_step.start()
+        await in_the_body.start()
+        await cluster.run_until_idle()
+        for error, task in ("KeyError", "in_a_step"), ("ZeroDivisionError", "in_the_body"):
+            assert [run.task for run in await parking.runs(error=error, status="parked").find()] == [task]

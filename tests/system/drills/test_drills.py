@@ -7,19 +7,20 @@ import asyncio
 import threading
 import time
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import NamedTuple
 
 import pytest
 from on_call import alerts, findings, samples
 from virtual import deploy, simulate, until
 
-from coterie import App, Retry, step
+from coterie import App, NodeConfig, Retry, step
 from coterie._core.system import SystemClock
 from coterie._ops.admin.queues import pause_queue, resume_queue
 from coterie._ops.admin.run_details import show_run
 from coterie._ops.doctor import export
 from coterie.events import Topic
-from coterie.testing import Cluster
+from coterie.testing import Cluster, cluster
 
 pytestmark = pytest.mark.ci
 
@@ -50,6 +51,17 @@ def charge() -> None:
 
 async def refund() -> None:
     await asyncio.gather(asyncio.sleep(0), await_bank())
+
+
+async def convert() -> None:
+    await asyncio.to_thread(call_bank)
+
+
+async def tidy_up() -> None:
+    try:
+        await await_bank()
+    finally:
+        await await_bank()
 
 
 def greet() -> None: ...
@@ -88,6 +100,10 @@ class Billing(Cluster):
         self.collect = app.task(name="collect")(charge)
         self.hurry = app.task(name="hurry", timeout_s=5, retry=Retry(attempts=1))(charge)
         self.encode = app.task(name="encode", timeout_s=3000)(encode)
+        self.convert = app.task(name="convert", timeout_s=2)(convert)
+        self.tidy_up = app.task(name="tidy_up", timeout_s=2, queue=app.queue("single", concurrency=1))(
+            tidy_up
+        )
         self.mail = app.task(name="mail")(greet)
         self.invoice = app.task(name="invoice", queue=app.queue("invoices"))(greet)
         if has_reports:
@@ -181,6 +197,12 @@ INCIDENTS = {
     "tasks take all threads": Incident(
         lambda c: beside_other_work(c, c.collect.start), 610, "code_hangs", "critical", "the task 'collect'"
     ),
+    "async code takes all threads": Incident(
+        lambda c: beside_other_work(c, c.convert.start), 90, "code_hangs", "critical", "the task 'convert'"
+    ),
+    "a cleanup hangs, and blocks its queue": Incident(
+        lambda c: asyncio.gather(c.tidy_up.start(), c.tidy_up.start()), 70, "queue_hung", "critical", "single"
+    ),
     "a tick is slow": Incident(
         nothing, 130, "schedule_blocked", "warning", "schedule remind", has_ticks=True
     ),
@@ -260,7 +282,11 @@ def test_the_page_of_a_hung_run_has_its_stack_and_advice_that_can_work() -> None
             ]
             assert not any(each.option for each in page.choices)
             assert (await run.status()).blocked_by == "the step 'charge' to return"
-            bank_answers.set()
+            await pause_queue(c.nodes[0].runtime, "default")
+            await c.restart_all()
+            await asyncio.sleep(90)
+            assert (await run.status()).blocked_by == ""
+            await resume_queue(c.nodes[0].runtime, "default")
             await run.result()
 
     simulate(drill)
@@ -309,6 +335,41 @@ def test_a_healthy_busy_hour_has_no_finding() -> None:
             assert samples(c.nodes[0], "coterie_schedule_success_age_seconds")["remind",] < 60
 
     simulate(hour)
+
+
+def test_a_single_thread_is_not_lost_to_a_hung_task(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def drill() -> None:
+        async with Billing() as c:
+            assert c.nodes[0].config.threads == 1
+            run = await c.hurry.start()
+            await asyncio.sleep(5)
+            async with asyncio.timeout(80):
+                await c.mail()
+            assert (await run.status()).blocked_by == "the task 'hurry' to return"
+            bank_answers.set()
+
+    monkeypatch.setattr(cluster, "NodeConfig", partial(NodeConfig, threads=1))
+    simulate(drill)
+
+
+def test_long_work_that_reports_its_progress_is_no_finding() -> None:
+    app = App("billing")
+    progress = app.query("progress", int)
+
+    @app.task
+    def export_all() -> None:
+        for number in range(30):
+            progress.sync.report(number)
+            time.sleep(50)
+
+    async def drill() -> None:
+        async with Cluster(app, nodes=1, lease_s=60) as c:
+            run = await export_all.start()
+            await asyncio.sleep(1400)
+            assert await findings(c.nodes[0]) == {}
+            await run.result()
+
+    simulate(drill)
 
 
 def test_long_work_within_its_timeout_uses_all_threads_and_pages_nobody() -> None:

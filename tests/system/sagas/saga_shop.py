@@ -13,6 +13,7 @@ from coterie.services import export_workflow, remote_workflow
 
 shop = App("shop")
 bank = App("bank")
+RELEASING = shop.queue("releasing", concurrency=3, per_key=1, release_while_waiting=True)
 old_shop = App("shop")
 """Declares tasks as they are before the fix. The nodes of `shop` execute their runs."""
 PARTNER = grant(bank, Role("partner"), to=["app:shop"])

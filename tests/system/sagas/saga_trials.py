@@ -18,6 +18,7 @@ from saga_programs import Part, draw, simpler
 from saga_shop import ASK, SIGNALS, THANKS, WORKFLOWS, Order, bank, orders, shop
 from virtual import simulate
 
+from coterie import Queue
 from coterie._core.effects import RetryPolicy
 from coterie._core.runs.client import Runs
 from coterie._core.worker import retries
@@ -36,7 +37,8 @@ UNDO_POLICY = RetryPolicy(attempts=2, longest_s=0.01)
 class Trial:
     """One cluster. Its node does not die while an operator is talking to it."""
 
-    def __init__(self, cluster: Cluster, tick_s: float) -> None:
+    def __init__(self, cluster: Cluster, tick_s: float, queue: Queue | None = None) -> None:
+        self.options = lambda id_: {} if queue is None else {"queue": queue, "key": id_}
         self.cluster, self.tick_s = cluster, tick_s
         self.lock, self.crash = asyncio.Lock(), asyncio.Event()
         self.seen: Counter[str] = Counter()
@@ -67,7 +69,7 @@ class Trial:
         cancel = asyncio.Event()
         order = orders[id_] = Order(program, self.tick_s, setter(self.crash), setter(cancel))
         async with self.lock:
-            run = await WORKFLOWS[program.parks].options(id=id_).start(id_, "")
+            run = await WORKFLOWS[program.parks].options(id=id_, **self.options(id_)).start(id_, "")
             await self.send_messages(program, run)
         cancelling = asyncio.create_task(self.cancel(cancel, run))
         actions: list[str] = []
@@ -202,11 +204,13 @@ async def send_signals(program: Part, run) -> None:
             await run.signal(SIGNALS[(number + len(program.parts)) % 2], number, id=str(number))
 
 
-def simulated(programs: Sequence[Part], seen: Counter[str] | None = None) -> list[str]:
+def simulated(
+    programs: Sequence[Part], seen: Counter[str] | None = None, queue: Queue | None = None
+) -> list[str]:
     """Judge workflows in virtual time. `seen` counts how they have ended, and what the operator has done."""
 
     async def scenario() -> list[str]:
-        trial = Trial(Cluster(shop, bank, nodes=1, lease_s=30), tick_s=0.25)
+        trial = Trial(Cluster(shop, bank, nodes=1, lease_s=30), tick_s=0.25, queue=queue)
         trial.seen = Counter() if seen is None else seen
         return await trial.run(programs)
 

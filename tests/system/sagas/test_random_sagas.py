@@ -8,7 +8,7 @@ from collections import Counter
 import pytest
 import servers
 from saga_programs import Part, draw
-from saga_shop import bank, shop
+from saga_shop import RELEASING, bank, shop
 from saga_trials import Trial, failures, shrunk, simulated
 from seeds import SEED
 
@@ -31,6 +31,12 @@ def test_random_workflows_keep_the_rules(seeds: range) -> None:
     broken = next(failures(seeds, seen), "")
     assert not broken, broken
     assert seen.keys() >= {"done", "failed", "cancelled", "retry", "cancel"}
+
+
+@pytest.mark.ci
+def test_random_workflows_keep_the_rules_in_a_queue_whose_shares_they_release() -> None:
+    for first in range(FIRST + 5000, FIRST + 5200, 20):
+        assert set(simulated([draw(first + number) for number in range(20)], queue=RELEASING)) == {""}, first
 
 
 @pytest.mark.servers("postgres")

@@ -57,6 +57,8 @@ class ThreadSlots:
     @property
     def usage(self) -> Usage:
         """How full the pool is. It is full as soon as steps have to wait."""
+        if self._threads.busy >= self._threads.size:  # Async code uses threads without taking slots.
+            return Usage("workflows", "threads", self._threads.busy, self._threads.size)
         used = self.limit - self.for_tasks
         return Usage("workflows", "threads", used, used + self.free)
 

@@ -43,8 +43,10 @@ class WatchedAttempt(ABC):
     """An attempt in progress. Times are on the clock of the event loop."""
 
     other_process: OtherProcess | None = None
+    is_plain: bool = False
+    """Whether room in the pool of threads is reserved for it. Async code may use threads without that."""
     takes_slot: bool = False
-    """Whether it has one of the `ThreadSlots`. A task has its thread through its claim."""
+    """Whether that room is one of the `ThreadSlots`. A task has it through its claim."""
     holds_up: bool = False
     """Whether other work has waited for its thread."""
     is_abandoned: bool = False
@@ -68,6 +70,16 @@ class WatchedAttempt(ABC):
     @abstractmethod
     def deadline(self) -> float | None:
         """When its `timeout_s` is up, if it has one."""
+
+    @property
+    def needs_restart(self) -> bool:
+        """See `Hang.needs_restart`."""
+        has_ignored_it = self.task is not None and bool(self.task.cancelling())
+        return has_ignored_it or bool(self.threads.identifiers)
+
+    def note_progress(self) -> None:
+        """Record that it is getting on."""
+        self.quiet_since = asyncio.get_running_loop().time()
 
     def is_excused(self) -> bool:
         """Return whether it has made progress since the last call, or waits for something known."""
@@ -116,12 +128,14 @@ class OpenAttempts:
             raise mark_waiting_on(error, f"the hung attempts of {function} to end")
 
     def end(self, attempt: WatchedAttempt, *, has_failed: bool) -> None:
-        """Stop watching an attempt. If it has left a thread behind, that keeps a slot until `sweep`."""
+        """Stop watching an attempt. A thread that it has left behind stays watched, and keeps its room."""
         if attempt.stall is not None:
             attempt.show(None)
         if has_failed and attempt.threads.identifiers and attempt in self._open:
-            attempt.is_abandoned = attempt.takes_slot = True
-            self._slots.take()
+            attempt.is_abandoned = True
+            attempt.takes_slot = attempt.is_plain
+            if attempt.takes_slot:
+                self._slots.take()
         else:
             self._open.pop(attempt, None)
 
@@ -129,7 +143,8 @@ class OpenAttempts:
         """Forget the abandoned attempts whose threads have ended."""
         for attempt in [each for each in self._open if each.is_abandoned and not each.threads.identifiers]:
             del self._open[attempt]
-            self._slots.release()
+            if attempt.takes_slot:
+                self._slots.release()
 
 
 def current_attempt() -> WatchedAttempt | None:

@@ -31,8 +31,8 @@ class Hang(msgspec.Struct, frozen=True, gc=False):
     node: str
     stack: str
     """Files, lines and functions, the innermost last. Empty if the stack could not be read."""
-    is_on_a_thread: bool
-    """If so, nothing but a restart of the node can end the attempt."""
+    needs_restart: bool
+    """Whether nothing else can end it, because it is on a thread or has ignored its cancellation."""
     is_overdue: bool
     """Whether it is past its time. Otherwise it counts only because it `holds_up` other work."""
     holds_up: bool

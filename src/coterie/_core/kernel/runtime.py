@@ -93,6 +93,10 @@ class Runtime:
     """The names of the workflows that the node runs, with their versions."""
     units: tuple[str, ...] = ()
     """Published as `Member.units`."""
+    is_unfit: bool = False
+    """Whether the node must claim no runs for now. See `node/hangs.py`."""
+    on_fit: Callable[[], None] | None = None
+    """Called when that is over."""
     failure: CoterieError | None = None
     """The error that made the node shut itself down. A server in which the node is mounted keeps running."""
     left_behind: CoterieError | None = None
@@ -140,10 +144,6 @@ class Runtime:
         """The thread pool that runs the application's plain (non-async) functions."""
         self.thread_slots: ThreadSlots = ThreadSlots(self.threads)
         self.attempts: OpenAttempts = OpenAttempts(self.thread_slots)
-        self.is_unfit: bool = False
-        """Whether the node must claim no runs for now. See `node/hangs.py`."""
-        self.on_fit: Callable[[], None] = lambda: None
-        """Called when that is over."""
         self.bindings: Bindings = Bindings(
             {Entropy: ports.entropy, Presence: app._presence, ProgramThreads: self.threads}
         )
@@ -181,7 +181,7 @@ class Runtime:
         """Change `is_unfit`."""
         was_unfit = self.is_unfit
         self.is_unfit = is_unfit
-        if was_unfit and not is_unfit:
+        if was_unfit and not is_unfit and self.on_fit is not None:
             self.on_fit()
 
     def block[B: Block](self, kind: type[B]) -> B:

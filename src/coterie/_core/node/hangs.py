@@ -60,7 +60,7 @@ class HangBlock(Block):
         self._membership = runtime.block(MembershipBlock)
         self._loop = asyncio.get_running_loop()
         self._background = Background(runtime.ports.entropy.random)
-        self._max_reserve = int(runtime.config.threads * _RESERVE)
+        self._share = int(runtime.config.threads * _RESERVE)
         self._reserve = 0
         self._asked_engine_at = -math.inf
         self._lacks_descriptors = False
@@ -96,6 +96,8 @@ class HangBlock(Block):
                 attempt.holds_up = False
                 if attempt.stall is not None:
                     attempt.show(None)
+            elif attempt.threads.are_waiting and not attempt.threads.identifiers:
+                attempt.quiet_since = now  # It is held up itself.
             elif now - attempt.quiet_since >= _GRACE_S and now >= (_deadline_of(attempt) or 0):
                 standing.append(attempt)
         return standing
@@ -104,13 +106,17 @@ class HangBlock(Block):
 
     def _fill_the_pool(self, attempts: Sequence[WatchedAttempt]) -> bool:
         """Return whether these attempts hold all threads, or all that steps and handlers may have."""
-        threads = sum(len(attempt.threads.identifiers) for attempt in attempts)
-        slots = sum(attempt.takes_slot for attempt in attempts if attempt.threads.identifiers)
-        return threads >= self._slots.limit or slots >= self._slots.for_functions
+        on_threads = [attempt for attempt in attempts if attempt.threads.identifiers]
+        return (
+            sum(len(attempt.threads.identifiers) for attempt in on_threads) >= self.runtime.threads.size
+            or sum(attempt.is_plain for attempt in on_threads) >= self._slots.limit
+            or sum(attempt.takes_slot for attempt in on_threads) >= self._slots.for_functions
+        )
 
     async def _is_other_work_waiting(self, standing: Sequence[WatchedAttempt]) -> bool:
         functions = {attempt.name.function for attempt in standing}
-        if any(count and function not in functions for function, count in self._slots.waiting.items()):
+        in_the_pool = {attempt.name.function for attempt in self._attempts if attempt.threads.are_waiting}
+        if (in_the_pool | (+self._slots.waiting).keys()) - functions:
             return True
         runs = self.runtime.bindings.get(Runs)
         if runs is None or self._loop.time() < self._asked_engine_at + _ASK_ENGINE_S or self._slots.for_tasks:
@@ -123,10 +129,10 @@ class HangBlock(Block):
     def _contain(self, holding_up: Sequence[WatchedAttempt]) -> None:
         by_function = Counter(attempt.name.function for attempt in holding_up)
         self._attempts.barred = frozenset(
-            function for function, count in by_function.items() if count > self._max_reserve > 0
+            function for function, count in by_function.items() if count > self._share
         )
         threads = self.runtime.threads
-        wanted = min(self._max_reserve, len(holding_up))
+        wanted = min(max(1, self._share), len(holding_up))
         threads.resize(min(0, wanted - self._reserve))
         for _ in range(self._reserve, wanted):
             threads.resize(1)
@@ -171,15 +177,16 @@ class HangBlock(Block):
             if attempt not in self._attempts:
                 continue
             attempt.show(stall)
-            if attempt.name.function not in logged and stall.hang is not None:
+            if attempt.name.function not in logged:
                 logged.add(attempt.name.function)
-                text = "%s has not returned for %.0f s, in %s; %s\n%s"
+                text = "%s has not returned for %.0f s, in %s; %s"
                 name = attempt.name
-                _log.warning(text, name.function, now - stall.since, name.work, stall.error, stall.hang.stack)
+                _log.warning(text, name.function, now - stall.since, name.work, stall.error)
 
     def _is_outdated(self, attempt: WatchedAttempt, stall: Stall, now: float) -> bool:
-        state = _is_overdue(attempt, self._loop.time()), attempt.holds_up
-        is_same = stall.hang is not None and (stall.hang.is_overdue, stall.hang.holds_up) == state
+        state = _is_overdue(attempt, self._loop.time()), attempt.holds_up, attempt.needs_restart
+        hang = stall.hang
+        is_same = hang is not None and (hang.is_overdue, hang.holds_up, hang.needs_restart) == state
         return not is_same or now - stall.updated >= _READ_AGAIN_S
 
     async def _stall_of(self, attempt: WatchedAttempt, now: float) -> Stall:
@@ -187,7 +194,7 @@ class HangBlock(Block):
         hang = Hang(
             node=self.runtime.name,
             stack=format_stack(stack),
-            is_on_a_thread=bool(attempt.threads.identifiers),
+            needs_restart=attempt.needs_restart,
             is_overdue=_is_overdue(attempt, self._loop.time()),
             holds_up=attempt.holds_up,
         )

@@ -25,7 +25,7 @@ from ..storage.reading import read_all
 from .client import Runs
 from .journal import CHILD, UNDO
 from .remote_waits import REMOTE_SUFFIX
-from .state import RunRecord, encode
+from .state import RunRecord, Status, encode
 from .writer import RunWriter
 
 _FOLDER = "stalls/"
@@ -306,7 +306,14 @@ async def read_stalls(runs: Runs, run: RunRecord) -> list[StepStall]:
     prefix = runs.keys.journal(run.path, run.progress.generation) + _FOLDER
     entries = await read_all(runs.store, prefix)
     stalls = [StepStall(entry.key.removeprefix(prefix), _stall_in(entry)) for entry in entries]
-    return sorted(stalls, key=lambda each: each.stall.since)
+    return sorted(
+        (each for each in stalls if _still_holds(each.stall, run)), key=lambda each: each.stall.since
+    )
+
+
+def _still_holds(stall: Stall, run: RunRecord) -> bool:
+    """Return False for the hang of an attempt that has ended with its node."""
+    return stall.hang is None or (run.status is Status.RUNNING and run.ownership.node == stall.hang.node)
 
 
 async def has_stalled_step(runs: Runs, run: RunRecord) -> bool:
@@ -339,7 +346,7 @@ async def find_hang(runs: Runs, run: RunRecord) -> Stall | None:
     prefix = runs.keys.journal(run.path, run.progress.generation)
     for entry in await read_all(runs.store, prefix):
         if entry.key.startswith(prefix + _FOLDER):
-            if (stall := _stall_in(entry)).hang is not None:
+            if (stall := _stall_in(entry)).hang is not None and _still_holds(stall, run):
                 return stall
         elif entry.key.endswith(CHILD) and (link := read_record(entry.value)).name and not link.detail:
             child = await runs.get(link.name)
@@ -392,7 +399,8 @@ async def _confirmed(runs: Runs, indexed: Entry) -> Stall | None:
         stall = _stall_in(entry)
         if indexed.key == _index_key(runs, path, key.rpartition(_FOLDER)[2], stall):
             stored = await runs.get(path)  # In older data, a parked run may still have stalls.
-            return None if stored is None or stored.run.is_settled else stall
+            is_open = stored is not None and not stored.run.is_settled and _still_holds(stall, stored.run)
+            return stall if is_open else None
     with suppress(CoterieError):  # The login may be read-only.
         await runs.store.commit(Commit((), (indexed.key,), (Check(indexed.key, indexed.version),)))
     return None

@@ -40,6 +40,8 @@ class Query[R](Synchronous):
         """Set the answer from inside a step, and store it now. That costs one commit."""
         step = step_here(f"{self.name}.report(...)")
         await step.run.writer.report(step.key, self.name, self._encode(value))
+        if step.watched is not None:
+            step.watched.note_progress()
 
     async def _reported(self) -> R | None:
         """Return the value that the running step last reported, even in an earlier attempt on any node.

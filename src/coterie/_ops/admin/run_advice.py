@@ -177,12 +177,12 @@ def _may_be_given_up(step: TimelineStep) -> bool:
 
 
 async def _node_to_restart(runs: Runs, run: RunRecord) -> str:
-    """Return the node on which a thread of a run hangs, or has ignored an interruption."""
+    """Return the node on which code of a run hangs and cannot be stopped, or has ignored an interruption."""
     if run.status is Status.RUNNING and run.outcome.interrupting_claim > run.ownership.claims:
         return run.ownership.node
     stall = await find_hang(runs, run) if run.progress.began else None
     return (
-        stall.hang.node if stall is not None and stall.hang is not None and stall.hang.is_on_a_thread else ""
+        stall.hang.node if stall is not None and stall.hang is not None and stall.hang.needs_restart else ""
     )
 
 
@@ -205,8 +205,8 @@ async def _ways_out(runs: Runs, inspected: Inspection) -> list[RunAction]:
     # Any cancellation interrupts a task.
     has_body = not isinstance(definitions_of(runs.runtime.app).get(run.workflow), TaskDefinition)
     if node := await _node_to_restart(runs, run):
-        effect = f"a thread cannot be interrupted, so restart the node {node}. Or {terminate.effect}"
-        cancel = RunAction("cancel", f"{then}, once its thread has returned or the node {node} is restarted")
+        effect = f"its code cannot be interrupted, so kill and restart the node {node}. Or {terminate.effect}"
+        cancel = RunAction("cancel", f"{then}, once its code has returned or the node {node} is restarted")
         return [*([] if run.is_being_undone else [cancel]), RunAction("terminate", effect)]
     if has_body and await has_stalled_step(runs, run):
         return [

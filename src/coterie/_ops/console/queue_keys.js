@@ -6,7 +6,7 @@ import { live } from "./live.js";
 import { param } from "./route.js";
 import { runLink } from "./run_table.js";
 import { cli } from "./session.js";
-import { badge, footer, loaded, panel, pick, prose, table } from "./widgets.js";
+import { badge, footer, loaded, panel, pick, prose, row, table } from "./widgets.js";
 
 /** @import { KeyLimits, QueueKeys } from "coterie-api" */
 
@@ -38,7 +38,7 @@ export function keyPanels(name) {
     panel(`Runs that hold slots in ${name}`, {}, loaded(answer, holders)),
     panel(
       `Keys with limits of their own in ${name}`,
-      { note: anyKey },
+      { note: row(anyKey) },
       loaded(answer, (keys) => limited(name, keys)),
       footer(
         cli(`queues keys`, name),

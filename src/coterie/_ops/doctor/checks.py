@@ -125,20 +125,25 @@ CHECKS = DoctorChecks({
         "that transaction, or end its session with this SQL in that database.",
     ),
     "threads_hung": DoctorCheck(
-        "critical", "nodes", "coterie status TARGET",
-        "Such a node runs no plain code, and leaves its partitions and new runs to the nodes that can. Fix "
-        "what the code waits for, or restart the node. More nodes would only hang too.",
+        "critical", "nodes", "coterie runs list TARGET --status=running",
+        "Such a node runs no plain code. If another node can, that gets its partitions and new runs. Fix "
+        "what the code waits for, or kill and restart the node. More nodes would only hang too.",
+        causes=("blocking_transaction",),
+    ),
+    "queue_hung": DoctorCheck(
+        "critical", "workflows", "coterie runs show TARGET {0}",
+        "The runs behind it wait until it ends. The command says where it hangs, and how to end it.",
         causes=("blocking_transaction",),
     ),
     "code_hangs": DoctorCheck(
         "warning", "workflows", "coterie runs show TARGET RUN",
         "Nothing ends this wait. Give the call at that place a timeout. If the work may take this long, "
-        "declare that with `timeout_s`.",
+        "declare a `timeout_s` that allows it.",
         causes=(*ENGINE_DOWN, "blocking_transaction"),
     ),
     "schedule_blocked": DoctorCheck(
         "warning", "schedules", "coterie runs show TARGET {0}",
-        "The schedule starts nothing until that run ends. The command says where it is, and how to end it.",
+        "The schedule starts nothing until that run ends. Once it counts as hung, its page says where it is.",
     ),
     "runs_failing": DoctorCheck(
         "warning", "workflows", "coterie runs count TARGET --status=failed --task={name}",

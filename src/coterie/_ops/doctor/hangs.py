@@ -38,9 +38,9 @@ def hung_code(health: Mapping[Member, Health], now: float) -> Iterator[Finding]:
         summary += f"; {oldest.stall.error}"
         if any(hang.holds_up for hang in hangs):
             summary += ". Other work has waited for these threads"
-        nodes = sorted({hang.node for hang in hangs if hang.is_on_a_thread})
+        nodes = sorted({hang.node for hang in hangs if hang.needs_restart})
         if nodes:
-            summary += f". A thread cannot be interrupted: to end it, restart {listed(nodes)}"
+            summary += f". It cannot be interrupted: to end it, kill and restart {listed(nodes)}"
         found = replace(CHECKS.finding("code_hangs", summary, waits_for), command=command_of(oldest.command))
         is_urgent = any(hang.holds_up and hang.is_overdue for hang in hangs)
         yield replace(found, urgency="critical") if is_urgent else found

@@ -13,7 +13,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from coterie._core.concurrency.native import start_thread
-from coterie._core.concurrency.stacks import Stack, format_stack, place_of, stack_of_thread
+from coterie._core.concurrency.stacks import Stack, place_of, stack_of_thread
 
 _log = logging.getLogger("coterie.node")
 
@@ -71,9 +71,8 @@ class LoopWatchdog:
             os._exit(_EXIT_STATUS)
 
     def _report(self, consequence: str) -> None:
-        stack = stack_of_thread(self._thread)
         _log.error(
-            "the event loop is blocked at %s, %s\n%s", place_of(stack), consequence, format_stack(stack)
+            "the event loop is blocked at %s, %s", place_of(stack_of_thread(self._thread)), consequence
         )
 
 
