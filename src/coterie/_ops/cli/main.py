@@ -21,6 +21,7 @@ EXIT_CODES = {
     1: "the operation failed, or nothing was found",
     2: "the command, the program or the configuration is wrong; nothing was tried",
     70: "a bug in Coterie",
+    75: "the event loop of a node has stayed blocked",
     130: "interrupted by Ctrl-C",
 }
 

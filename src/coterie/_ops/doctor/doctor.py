@@ -1,8 +1,9 @@
 """Gathers facts for `coterie doctor` from the nodes and the engine. `diagnosis` evaluates the facts."""
 
 import asyncio
-from collections.abc import Awaitable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
+from functools import partial
 
 import msgspec
 
@@ -76,19 +77,19 @@ async def gather(runtime: Runtime) -> Facts:
     )
     facts.worker_command = runtime.app.state(CommandLine).worker_command()
 
-    async def read(what: str, work: Awaitable[None]) -> None:
+    async def read(what: str, work: Callable[[Runtime, Facts], Awaitable[None]]) -> None:
         try:
             async with asyncio.timeout(_ENGINE_TIMEOUT_S + TIMEOUT_S.get()):
-                await work
+                await work(runtime, facts)
         except (CoterieError, TimeoutError) as error:
             facts.unread[what] = getattr(error, "message", "the engine did not respond in time")
 
-    async def ask(extension: Extension) -> None:
+    async def ask(extension: Extension, *_: object) -> None:
         facts.found.extend(await extension.findings(facts))
 
     async def nodes_and_extensions() -> None:
         await _gather_from_nodes(runtime, facts)
-        await asyncio.gather(*(read(each.name, ask(each)) for each in extensions))
+        await asyncio.gather(*(read(each.name, partial(ask, each)) for each in extensions))
 
     extensions = extensions_of(runtime)
     for extension in extensions:
@@ -97,15 +98,15 @@ async def gather(runtime: Runtime) -> Facts:
     await asyncio.gather(
         nodes_and_extensions(),
         _try_to_write(runtime, facts),
-        read("the size of the Store", _size(runtime, facts)),
-        read("the sessions of the database", _sessions(runtime, facts)),
-        read("locks and schedules", _coordination(runtime, facts)),
-        read("workflows", _workflows(runtime, facts)),
-        read("waiting runs", _stalled_runs(runtime, facts)),
-        read("failed runs", _failed_runs(runtime, facts)),
-        read("older failed runs", _unresolved_runs(runtime, facts)),
-        read("API keys", _api_keys(runtime, facts)),
-        *(read(f"the outbox of {each._source}", _outbox(runtime, facts, each)) for each in databases),
+        read("the size of the Store", _size),
+        read("the sessions of the database", _sessions),
+        read("locks and schedules", _coordination),
+        read("workflows", _workflows),
+        read("waiting runs", _stalled_runs),
+        read("failed runs", _failed_runs),
+        read("older failed runs", _unresolved_runs),
+        read("API keys", _api_keys),
+        *(read(f"the outbox of {each._source}", partial(_outbox, tables=each)) for each in databases),
     )
     return facts
 

@@ -15,7 +15,9 @@ from msgspec.structs import replace
 
 from coterie._core.errors import Conflict, CoterieError
 from coterie._core.kernel.runtime import Runtime
+from coterie._core.ports.context import CURRENT
 from coterie._core.ports.store import Check, Commit, Put, version_of
+from coterie._core.runs.keys import RunKeys
 from coterie._core.schedules import Schedule
 from coterie._core.telemetry import Family, gauges
 
@@ -50,11 +52,12 @@ class FindingsSampler:
     def __init__(self, runtime: Runtime) -> None:
         self._runtime = runtime
         self._clock = runtime.ports.clock
-        self._key = f"{runtime.app.name}/findings"
+        self._key = f"{RunKeys(runtime.app.name).unwatched}findings"
         self._sample = _Sample(period_s=0.0)
 
     async def run(self) -> NoReturn:
         """Work forever."""
+        CURRENT.set(self._runtime.call)  # The first scrape may have had a principal and a deadline.
         while True:
             try:
                 await self._share()
