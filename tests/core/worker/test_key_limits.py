@@ -162,3 +162,9 @@ async def test_a_child_borrows_the_only_share_once_its_key_is_resumed(engine_url
         await queue.resume_key("b")
         await cluster.advance(5)
         assert await statuses(run) == ["done"]
+
+
+async def test_start_many_gives_its_runs_keys_and_attributes() -> None:
+    async with Cluster(app, nodes=1):
+        runs = await suspend.start_many([("a",), ("b",)], id=str, key=str, attributes={"plan": "pro"})
+        assert [(await run.status()).attributes for run in runs] == [{"plan": "pro"}] * 2
