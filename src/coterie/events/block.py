@@ -285,5 +285,8 @@ class TopicBlock(Extension):
         subscriptions = self.runtime.app.declared(Subscription).values()
         return found + [f"the events of {each.name}" for each in subscriptions if await each.lag()]
 
+    def progress(self) -> float:
+        return self._events.total()
+
     async def findings(self, facts: Facts) -> Iterable[Finding]:
         return await examine(self.runtime, facts, self._brokers)

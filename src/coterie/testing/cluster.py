@@ -57,7 +57,7 @@ _EDGE_TOKEN = "the-edges-of-a-test-cluster"  # noqa: S105
 _POLL_S = 0.005
 _SKIP_POLL_S = 0.002
 _QUIET_CHECKS = 3
-"""Work may move from one place to another during a check."""
+"""A check can miss work that moves meanwhile. The next one finds that work, or that a node has begun it."""
 _JUST_AFTER_S = 0.002
 _GRACE_S = 30.0
 
@@ -177,6 +177,7 @@ class Cluster:
         self._edges: list[Node] = []
         self._lease_s = lease_s
         self._started = 0
+        self._progress = 0.0
         self._names: set[str] = set()
         self._clock = SkippingClock()
         self._entropy = SystemEntropy()
@@ -256,12 +257,15 @@ class Cluster:
         until = self._clock.monotonic() + timeout_s
         quiet = 0
         has_skipped = False
-        while quiet < 2:  # Require two idle checks, because work may move between blocks during a check.
+        self._progress = self._total_progress()
+        while quiet < _QUIET_CHECKS:
             left: list[str] = []
             for cluster in self._by_app.values():
                 if cluster.nodes:
                     with self.on(cluster.nodes[0]):
                         left += await cluster._unfinished(Block)
+            if self._has_made_progress() and not left:
+                left.append("new runs or events")
             if (left or has_skipped) and self._clock.monotonic() > until:
                 what = ", ".join(left) or "a failing step"
                 if any(self._clock.sleeping_runs):
@@ -320,13 +324,23 @@ class Cluster:
         quiet = 0
         while True:
             due_at = await self._next_due_at()
-            quiet = quiet + 1 if due_at > self._clock.time() else 0
+            quiet = 0 if self._has_made_progress() or due_at <= self._clock.time() else quiet + 1
             if quiet == _QUIET_CHECKS:
                 return due_at
             if self._clock.monotonic() > give_up_at:
                 reached = datetime.fromtimestamp(self._clock.time(), UTC)
                 raise await self._too_late(f"after {timeout_s:g} s, advance is still at {reached:%F %T} UTC")
             await asyncio.sleep(_SKIP_POLL_S)
+
+    def _has_made_progress(self) -> bool:
+        """Return whether a node has begun some work since the last call."""
+        before = self._progress
+        self._progress = self._total_progress()
+        return self._progress != before
+
+    def _total_progress(self) -> float:
+        nodes = [node for cluster in self._by_app.values() for node in cluster.nodes]
+        return sum(block.progress() for node in nodes for block in node.runtime.blocks)
 
     async def _next_due_at(self) -> float:
         times = []

@@ -443,6 +443,10 @@ class Block:
         """Name each piece of work that is in progress or due. Tests wait until the result is empty."""
         return ()
 
+    def progress(self) -> float:
+        """Return a number that grows with the work on this node. `unfinished` can miss work that moves."""
+        return 0
+
 
 async def _within(timeout_s: float, work: Awaitable[object]) -> None:
     """Await `work` for at most `timeout_s`, ignoring a timeout or a `CoterieError`."""

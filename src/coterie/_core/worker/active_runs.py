@@ -11,6 +11,8 @@ class ActiveRuns:
     def __init__(self) -> None:
         self.executors: dict[str, RunExecutor] = {}
         """The runs that this node works on, by path."""
+        self.begun: int = 0
+        """How many executors this node has had."""
         self.claiming: set[str] = set()
         """The paths of the runs that this node is claiming, while the commit is in flight."""
         self.knows_all_claims: asyncio.Event = asyncio.Event()

@@ -65,6 +65,9 @@ class WorkerBlock(Block):
     async def leave_later(self, exit_s: float) -> None:
         self.worker.warn_of_interruptions()
 
+    def progress(self) -> float:
+        return self.worker.active.begun
+
     async def close(self) -> None:
         if self._is_open:
             await self.worker.close()
