@@ -205,6 +205,56 @@ async def test_a_wake_of_a_cancelled_run_uses_no_attempt() -> None:
     assert calls == ["fail"]
 
 
+@pytest.mark.parametrize("how", ["failure", "cancellation", "lost race"])
+@virtual
+async def test_a_run_leaves_its_node_during_the_long_backoff_of_an_undo(how: str) -> None:
+    app, refunds, reported, is_fixed = App("shop"), [], [], []
+    app.on_failure(lambda error, _run: reported.append(str(error)))
+
+    async def refund(_seconds: float) -> None:
+        refunds.append(asyncio.get_running_loop().time())
+        if not is_fixed:
+            raise OSError("the bank is down")
+
+    async def charge(seconds: float) -> None:
+        await asyncio.sleep(seconds)
+
+    async def ship() -> None:
+        raise KeyError("no stock")
+
+    @app.workflow
+    async def order() -> None:
+        if how == "lost race":
+            await first(step(charge, 5.0, undo=refund), sleep(1))
+            return
+        await step(charge, 0.0, undo=refund)
+        await (step(ship, retry=Retry(attempts=1)) if how == "failure" else sleep(3600))
+
+    async with FaultyCluster(app, lease_s=30) as cluster:
+        run = await order.start()
+        if how == "cancellation":
+            await has_left(run)
+            await run.cancel()
+        await until(lambda: len(refunds) == 15, 1000)
+        await asyncio.sleep(5)
+        page = await show_run(cluster.nodes[0].runtime, run.path)
+        [undo] = [each for each in page.steps if each.step == "undo charge"]
+        assert (page.status, undo.state, undo.failed_attempts[-1].number) == ("waiting", "waits", 15)
+        assert "the bank is down" in page.story
+        assert page.choices[0].action == "retry"
+        await cluster.kill(0)
+        await cluster.add()
+        await until(lambda: len(refunds) == 16)
+        assert 30 <= refunds[-1] - refunds[-2] <= 62
+        await asyncio.sleep(5)
+        is_fixed.append(True)
+        await run.retry()
+        await asyncio.sleep(3)
+        ended = {"failure": "failed", "cancellation": "cancelled", "lost race": "done"}[how]
+        assert ((await run.status()).status, len(refunds)) == (ended, 17)
+    assert len(reported) == (how == "failure")
+
+
 @app.task
 async def toggle(*, is_on: bool) -> None:
     calls.append(f"toggle {is_on}")

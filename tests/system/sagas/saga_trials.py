@@ -32,6 +32,8 @@ MAX_ACTIONS = 6
 MAX_TICKS = 3000
 UNDO_POLICY = RetryPolicy(attempts=2, longest_s=0.01)
 """The real one takes an hour to give up."""
+PATIENT_UNDO_POLICY = RetryPolicy(attempts=2, base_s=50, longest_s=50)
+"""With this backoff, a run leaves its node. Every other batch has it."""
 
 
 class Trial:
@@ -42,12 +44,13 @@ class Trial:
         self.cluster, self.tick_s = cluster, tick_s
         self.lock, self.crash = asyncio.Lock(), asyncio.Event()
         self.seen: Counter[str] = Counter()
+        self.undo_policy = UNDO_POLICY
         self.senders: dict[str, asyncio.Task] = {}
         """By run, the client that has sent it an update."""
 
     async def run(self, programs: Sequence[Part]) -> list[str]:
         """Return the first rule that each workflow has broken, or an empty string."""
-        with patch.object(retries, "_UNDO_POLICY", UNDO_POLICY):
+        with patch.object(retries, "_UNDO_POLICY", self.undo_policy):
             async with self.cluster, asyncio.TaskGroup() as group:
                 crashing = group.create_task(self.keep_crashing())
                 judging = (self.judge(str(number), each) for number, each in enumerate(programs))
@@ -205,31 +208,42 @@ async def send_signals(program: Part, run) -> None:
 
 
 def simulated(
-    programs: Sequence[Part], seen: Counter[str] | None = None, queue: Queue | None = None
+    programs: Sequence[Part],
+    seen: Counter[str] | None = None,
+    queue: Queue | None = None,
+    undo_policy: RetryPolicy = UNDO_POLICY,
 ) -> list[str]:
     """Judge workflows in virtual time. `seen` counts how they have ended, and what the operator has done."""
 
     async def scenario() -> list[str]:
         trial = Trial(Cluster(shop, bank, nodes=1, lease_s=30), tick_s=0.25, queue=queue)
         trial.seen = Counter() if seen is None else seen
+        trial.undo_policy = undo_policy
         return await trial.run(programs)
 
     return simulate(scenario)
 
 
-def shrunk(program: Part) -> Part:
+def undo_policy_of(first_seed: int) -> RetryPolicy:
+    return PATIENT_UNDO_POLICY if first_seed // TOGETHER % 2 else UNDO_POLICY
+
+
+def shrunk(program: Part, undo_policy: RetryPolicy = UNDO_POLICY) -> Part:
     """Simplify a workflow for as long as it still breaks a rule when it runs alone."""
-    smaller = next((each for each in simpler(program) if any(simulated([each]))), None)
-    return program if smaller is None else shrunk(smaller)
+    broken = (each for each in simpler(program) if any(simulated([each], undo_policy=undo_policy)))
+    smaller = next(broken, None)
+    return program if smaller is None else shrunk(smaller, undo_policy)
 
 
 def failures(seeds: range, seen: Counter[str]) -> Iterator[str]:
     """Describe the workflows of these seeds that break a rule, each as small as possible."""
     for batch in batched(seeds, TOGETHER, strict=False):
-        for seed, verdict in zip(batch, simulated([*map(draw, batch)], seen), strict=True):
+        policy = undo_policy_of(batch[0])
+        verdicts = simulated([*map(draw, batch)], seen, undo_policy=policy)
+        for seed, verdict in zip(batch, verdicts, strict=True):
             if verdict:
-                small = shrunk(draw(seed))
-                [alone] = simulated([small])
+                small = shrunk(draw(seed), policy)
+                [alone] = simulated([small], undo_policy=policy)
                 yield f"seed {seed}, in the batch from {batch[0]}: {alone or verdict}\n{small}"
 
 

@@ -9,7 +9,7 @@ import pytest
 import servers
 from saga_programs import Part, draw
 from saga_shop import RELEASING, bank, shop
-from saga_trials import Trial, failures, shrunk, simulated
+from saga_trials import Trial, failures, shrunk, simulated, undo_policy_of
 from seeds import SEED
 
 from coterie._core.worker.children import ChildStep
@@ -36,7 +36,8 @@ def test_random_workflows_keep_the_rules(seeds: range) -> None:
 @pytest.mark.ci
 def test_random_workflows_keep_the_rules_in_a_queue_whose_shares_they_release() -> None:
     for first in range(FIRST + 5000, FIRST + 5200, 20):
-        assert set(simulated([draw(first + number) for number in range(20)], queue=RELEASING)) == {""}, first
+        programs = [draw(first + number) for number in range(20)]
+        assert set(simulated(programs, queue=RELEASING, undo_policy=undo_policy_of(first))) == {""}, first
 
 
 @pytest.mark.servers("postgres")

@@ -36,7 +36,7 @@ _UNDO_POLICY = RetryPolicy(attempts=100, longest_s=60.0)
 _MANY_OUTAGES = 5
 """After this many outages, the retries of a step are logged as warnings."""
 _MAX_IN_MEMORY_S = 20.0
-"""A run leaves its node for a longer backoff. The default policy has none, and those of undos are bounded."""
+"""A run leaves its node for a longer backoff."""
 _LONG_PAUSE_S = 10.0
 """During an outage, only a longer backoff is stored so that `retry` can end it. That costs two commits."""
 
@@ -79,9 +79,8 @@ class _Retried(Protocol):
     """What a backoff needs to know of an `OpenStep`."""
 
     owned: OwnedRun
-    call: StepCall
+    position: str
     name: str
-    undoes: bool
     failed_attempts: tuple[FailedAttempt, ...]
 
 
@@ -109,10 +108,10 @@ async def back_off(step: _Retried, execution: Execution, verdict: Again, pause: 
 
 
 async def _back_off_in_workflow(step: _Retried, execution: Execution, verdict: Again, pause: _Pause) -> None:
-    owned, position = step.owned, step.call.position
+    owned, position = step.owned, step.position
     runtime = owned.runs.runtime
     delay, seconds = _delay_of(step.name, verdict), verdict.pause_s
-    if verdict.error is None and not step.undoes:  # An earlier owner has begun this backoff.
+    if verdict.error is None:  # An earlier owner has begun this backoff.
         earlier = owned.backoffs.earlier(position)
         if earlier is not None and not earlier.delay.is_backoff:
             return
@@ -120,7 +119,7 @@ async def _back_off_in_workflow(step: _Retried, execution: Execution, verdict: A
             delay = earlier.delay
             seconds = verdict.tries.due - runtime.ports.clock.time()
     sleep: Callable[[], Awaitable[None]] = partial(runtime.ports.clock.sleep, seconds)
-    if seconds > _MAX_IN_MEMORY_S and not step.undoes:
+    if seconds > _MAX_IN_MEMORY_S:
         await runtime.supervisor.postpone(execution, verdict)
         sleep = partial(pause, position, seconds)
     await owned.backoffs.wait(position, delay, step.failed_attempts, sleep)

@@ -117,7 +117,7 @@ async def read_attempts(runs: Runs, inspected: Inspection) -> None:
 
 
 def _add_backoffs(inspected: Inspection) -> None:
-    """Add the failed attempts of the steps in backoff. An undo stores them at the position of its step."""
+    """Add the failed attempts of the steps in backoff. Those at another position belong to the open undo."""
     open_steps = {step.position: step for step in inspected.steps if step.is_open}
     undo = next((step for step in open_steps.values() if step.step.startswith("undo ")), None)
     for position, _, failed_attempts in inspected.delayed:

@@ -57,7 +57,7 @@ def lines(steps: Sequence[TimelineStep], width: int, values: Mapping[str, StepVa
         took = span(step.took_s) if step.took_s and step.took_s >= _MIN_S else ""
         labels = [] if step.state == "done" else [step.state]
         if step.attempts > 1:
-            labels.append(f"{step.attempts} tries")
+            labels.append(f"at attempt {step.attempts}" if step.is_open else f"{step.attempts} tries")
         drawn = f"{_bar(step, first, (last - first) / bar):{bar if labels else 0}}"
         columns = f"{name:{longest}}  {began:{time_width}}  {took:>7}"
         yield f"{columns}  {click.style(drawn, fg=colour)}  {', '.join(labels)}".rstrip()
