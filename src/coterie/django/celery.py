@@ -42,6 +42,12 @@ class _Uncommitted(threading.local):
     def __init__(self) -> None:
         self.ids: deque[str] = deque(maxlen=10_000)
 
+    def add(self, message: CeleryMessage, connection: BaseDatabaseWrapper) -> None:
+        if connection.in_atomic_block:
+            self.ids.append(message.task_id)
+            if not in_test_case(connection):
+                connection.on_commit(self.ids.clear)
+
 
 _uncommitted = _Uncommitted()
 
@@ -69,11 +75,13 @@ class _DjangoWorker(WorkerBroker):
             close_with_thread(connection)
         if in_transaction(connection):
             self._insert(joined, message)
-            if connection.in_atomic_block:
-                _uncommitted.ids.append(message.task_id)
-                if not in_test_case(connection):
-                    connection.on_commit(_uncommitted.ids.clear)
+            _uncommitted.add(message, connection)
             return
+        for other in connections.all(initialized_only=True):
+            if other.in_atomic_block and not in_test_case(other):  # This database has no outbox.
+                _uncommitted.add(message, other)
+                other.on_commit(partial(self.send, message, is_repeated=is_repeated))
+                return
         with ExitStack() as stack:
             if IS_BEAT.get():
                 # Jobs may be hours apart, and a connection that the network has dropped would hang beat.

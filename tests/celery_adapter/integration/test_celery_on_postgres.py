@@ -58,6 +58,8 @@ from library.tasks import shelve, shelve_regardless
 
 with transaction.atomic("archive"):
     shelve.delay("other database")
+with transaction.atomic("archive"):
+    shelve.delay("rolled back in the other database")
     with transaction.atomic():
         shelve.delay("rolled back")
         shelve_regardless.delay("regardless")
@@ -242,8 +244,7 @@ def test_a_generated_id_is_deduplicated_if_its_sender_runs_again(site: PostgresS
     assert site.work_until_idle() == ["tick 1"]
 
 
-@pytest.mark.nightly
-def test_only_a_declared_database_takes_back_only_a_transactional_task(site: PostgresSite) -> None:
+def test_a_rollback_in_any_database_takes_back_only_a_transactional_task(site: PostgresSite) -> None:
     site.manage("shell", "-c", SEND_AND_ROLL_BACK)
     assert site.work_until_idle() == ["other database 1", "regardless 1"]
 

@@ -16,8 +16,9 @@ from commands import Ran, coterie
 from lab import servers as lab
 from requirements import not_tested
 from servers import fresh_name, shared
+from sqlalchemy.ext.asyncio import create_async_engine
 
-from coterie import Node, NodeConfig
+from coterie import App, Node, NodeConfig
 from coterie.errors import InvalidConfiguration
 from coterie.testing.postgres.folder import Folder, is_ready
 
@@ -44,6 +45,7 @@ class Site:
     """The program with one database and one engine, which by default is that database."""
 
     def __init__(self, database: str, engine: str = "") -> None:
+        self.database = database
         self.engine = engine or database
         self._file = Path(f"{fresh_name('site')}.py")
         self._file.write_text(PROGRAM.format(url=database))
@@ -129,6 +131,29 @@ async def test_another_database_does_not_take_the_work_of_an_engine(kind: str) -
     await staging.confirm()
     await staging.works()
     await production.is_refused("the database 'main' is not the one")
+
+
+@on_postgres
+async def test_a_caller_checks_an_async_database_without_using_its_pool() -> None:
+    production, staging = (Site(new_database(), engine="sqlite:///engine.db") for _ in range(2))
+    await production.works()
+    app = App("shop")
+    database = create_async_engine(staging.database.replace("postgresql:", "postgresql+asyncpg:"))
+    app.sqlalchemy(database)
+
+    async def connect() -> None:
+        async with app.connect(staging.engine):
+            pass
+
+    try:
+        async with database.connect():  # The pool now has a connection of this event loop.
+            pass
+        with pytest.raises(InvalidConfiguration, match="the database 'main' is not the one"):
+            await asyncio.to_thread(asyncio.run, connect())
+        async with database.connect() as connection:
+            assert await connection.scalar(sa.select(1)) == 1
+    finally:
+        await database.dispose()
 
 
 async def test_the_source_of_a_copy_is_refused_until_the_app_returns_to_it() -> None:

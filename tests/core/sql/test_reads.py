@@ -1,6 +1,8 @@
 """A retry repeats a transaction that has only read, and never one that has written, however it did that."""
 
 import asyncio
+import random
+from functools import partial
 
 import pytest
 import sqlalchemy as sa
@@ -139,6 +141,53 @@ def test_a_write_by_a_rule_is_not_repeated(urls) -> None:
             remove()
     assert shop.sql("SELECT removals FROM stock") == [1]
     shop.engine.dispose()
+
+
+FUNCTIONS = """
+CREATE SEQUENCE invoices;
+CREATE FUNCTION number() RETURNS bigint LANGUAGE sql RETURN nextval('invoices');
+CREATE FUNCTION "Nested"() RETURNS bigint LANGUAGE plpgsql AS $$ BEGIN RETURN NUMBER(); END $$;
+CREATE FUNCTION announce() RETURNS bigint LANGUAGE plpgsql AS $$
+  BEGIN NOTIFY shop; RETURN (SELECT count(*) FROM sales); END $$;
+CREATE FUNCTION sold() RETURNS bigint LANGUAGE sql AS 'SELECT count(*) FROM sales'
+"""
+
+
+@pytest.mark.parametrize("urls", BLOCKING[1:2], indirect=True)
+def test_a_stored_function_is_repeated_only_if_it_has_no_effect(urls) -> None:
+    shop, seen = Shop(urls), []
+    shop.sql(FUNCTIONS)
+
+    @shop.transaction
+    def call(session: Session, name: str) -> int:
+        return session.scalar(sa.text(f"SELECT {name}()"))
+
+    for attempt in range(2):
+        for name in ("number", '"Nested"', "announce", "sold"):
+            with committing_once(name, "task/1"):
+                seen.append(call(name))
+        shop.sql(f"INSERT INTO sales VALUES ('{attempt}')")
+    shop.engine.dispose()
+    assert seen == [1, 2, 0, 0, 1, 2, 0, 1]
+
+
+@pytest.mark.parametrize("urls", BLOCKING, indirect=True)
+def test_code_without_a_journal_may_spell_a_call_differently_in_a_retry(urls) -> None:
+    shop = Shop(urls)
+
+    @shop.transaction
+    def add(session: Session, what: str, price: int = 1) -> str:
+        return sell(session, what)
+
+    spellings = [partial(add, "tea"), partial(add, what="tea"), partial(add, "tea", 1)]
+    spellings += [partial(add, "tea", price=1), partial(add, price=1, what="tea")]
+    draws = random.Random(1)
+    for calls in (1, 3, 2, 3, 4, 4, 1, 4):
+        with committing_once("key", "task/1"):
+            for call in draws.choices(spellings, k=calls):
+                call()
+    shop.engine.dispose()
+    assert shop.sales == ["tea"] * 4
 
 
 async def test_a_read_before_a_write_is_replayed(urls) -> None:

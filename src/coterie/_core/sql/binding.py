@@ -56,9 +56,15 @@ _IF_READ_ONLY = {
 
 
 class TablesBinding:
-    """Runs Coterie's own SQL statements. `source` distinguishes this app's rows from those of other apps."""
+    """Runs Coterie's own SQL statements. `source` distinguishes this app's rows from those of other apps.
 
-    def __init__(self, runtime: Runtime, connector: Connector, source: str) -> None:
+    It takes connections from the application's pool, unless that is exhausted or `avoids_pool` is set.
+    """
+
+    def __init__(
+        self, runtime: Runtime, connector: Connector, source: str, *, avoids_pool: bool = False
+    ) -> None:
+        self._avoids_pool = avoids_pool
         self.runtime = runtime
         self.connector = connector
         self.source = source
@@ -197,7 +203,8 @@ class TablesBinding:
 
     async def _call_connected[T](self, work: Callable[[OwnSql], T]) -> T:
         def run() -> T:
-            with self.connector.connected(may_use_reserve=True) as sql, self.connector.needing_tables():
+            outside_pool = self._avoids_pool or self.connector.is_pool_exhausted()
+            with self.connector.connected(outside_pool=outside_pool) as sql, self.connector.needing_tables():
                 return work(sql)
 
         return await self.call(run)

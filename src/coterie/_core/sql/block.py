@@ -15,7 +15,7 @@ from ..kernel.runtime import Block, Runtime
 from ..runs.client import Runs
 from ..telemetry import Family, Key, gauges
 from .binding import TablesBinding
-from .connector import is_transient, reason_of
+from .connector import Connector, is_transient, reason_of
 from .schema import check_tables
 from .tables import BaseTables
 
@@ -51,9 +51,8 @@ class TablesBlock(Block):
             runtime.bindings[TablesBinding, tables._connector] = binding
             if (runs := runtime.bindings.get(Runs)) is not None:
                 runs.outboxes.append(binding)
-            # The connections of an async database may belong to another event loop than a caller's.
-            if not (runtime.serves or tables._connector.is_async):
-                await _check_callers_engine(binding)
+            if not runtime.serves:
+                await _check_callers_engine(runtime, tables._connector, tables._source)
 
     async def prepare(self) -> None:
         for binding in self.databases:
@@ -126,16 +125,20 @@ async def _check_database(binding: TablesBinding) -> None:
         ) from cause
 
 
-async def _check_callers_engine(binding: TablesBinding) -> None:
+async def _check_callers_engine(runtime: Runtime, connector: Connector, source: str) -> None:
     """Refuse a caller whose engine and database do not belong together. Its runs would go astray.
 
     A caller can work without the database, so a record that cannot be read is no error.
     """
+    # The pooled connections of an async database may belong to another event loop than this one.
+    binding = TablesBinding(runtime, connector, source, avoids_pool=connector.is_async)
     try:
         async with asyncio.timeout(_CHECK_S):
             recorded = await binding.recorded_engine()
             places = await binding.places()
     except CoterieError, TimeoutError:
         return
+    finally:
+        await binding.close()
     binding.check_place(places)
     await binding.check_engine(recorded)

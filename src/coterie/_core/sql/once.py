@@ -4,14 +4,16 @@ Like a message in a journal, a call is identified by its function, its arguments
 made that same call. The identity is the key of the call's row in `coterie_step`. No node is needed.
 """
 
+import threading
 from collections import defaultdict
-from collections.abc import Generator, Iterator
+from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import contextmanager
-from itertools import count
+from inspect import Signature
 from typing import Any, NamedTuple, Protocol, cast
 
 from ..concurrency.patches import patch_thread_pool_submit, patch_thread_start
 from ..concurrency.threads import UNJOURNALED, unjournaled_attempt
+from ..replay.commands import Arguments
 from .step_rows import StepRow
 
 
@@ -45,24 +47,59 @@ class Once:
         """Whether `body` has returned, either with its own result or with that of an earlier attempt."""
         self.reads: list[StepRow] = []
         """The transactions since the last write, which have only read."""
-        self._numbers: defaultdict[str, Iterator[int]] = defaultdict(count)
-        self._failed_keys: defaultdict[str, list[str]] = defaultdict(list)
+        self._numbers: defaultdict[str, int] = defaultdict(int)
+        self._free_keys: defaultdict[str, list[str]] = defaultdict(list)
+        self._lock = threading.Lock()
 
     @contextmanager
-    def key_of(self, name: str, digest: bytes) -> Generator[str]:
-        """Yield the key for a call of the transaction `name`, whose arguments have this digest.
+    def record_of(
+        self, name: str, digests: Sequence[bytes], new_row: Callable[[str], StepRow]
+    ) -> Generator[StepRow]:
+        """Yield the row for a call of the transaction `name`.
+
+        The first of `digests` is that of its arguments. The others belong to other ways to pass the same
+        values, which an earlier attempt may have used.
 
         If the call fails, the next equal call gets its key. Otherwise a call that succeeded at its second try
         would have another key than in an attempt where the first try succeeds.
         """
-        call = f"{self.key} {name} {digest.hex()}"
-        failed_keys = self._failed_keys[call]
-        key = failed_keys.pop() if failed_keys else f"{call} {next(self._numbers[call])}"
+        calls = [f"{self.key} {name} {digest.hex()}" for digest in digests]
+        keys = [self._take_key(call) for call in calls]
+        row, *others = rows = [new_row(key) for key in keys]
+        row_keys = [each.key for each in rows]
+        row.other_keys = [each.key for each in others]
+        used = None
         try:
-            yield key
-        except BaseException:
-            failed_keys.append(key)
-            raise
+            yield row
+            used = row.key
+        finally:
+            for call, key, row_key in zip(calls, keys, row_keys, strict=True):
+                if row_key != used:
+                    self._free_keys[call].append(key)
+
+    def _take_key(self, call: str) -> str:
+        with self._lock:
+            if self._free_keys[call]:
+                return self._free_keys[call].pop()
+            self._numbers[call] += 1
+            return f"{call} {self._numbers[call] - 1}"
+
+
+def spellings_of(signature: Signature, given: Arguments) -> Iterator[Arguments]:
+    """Yield the ways to pass the same values: by position or by name, with or without the defaults."""
+    parameters = signature.parameters
+    if any(each.kind in {each.VAR_POSITIONAL, each.VAR_KEYWORD} for each in parameters.values()):
+        return
+    bound = signature.bind(*given.positional, **given.keywords)
+    as_given = dict(bound.arguments)
+    bound.apply_defaults()
+    fewest = {name: each for name, each in as_given.items() if each != parameters[name].default}
+    for values in (as_given, bound.arguments, fewest):
+        names = list(values)
+        for count in range(len(names) + 1):
+            if names[:count] == list(parameters)[:count]:
+                positional = tuple(values[name] for name in names[:count])
+                yield Arguments(positional, {name: values[name] for name in names[count:]})
 
 
 def current_once() -> Once | None:

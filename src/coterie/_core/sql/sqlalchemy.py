@@ -335,25 +335,31 @@ class Alchemy(Connector):
         add_tables(metadata)
         metadata.create_all(self._engine)
 
-    def _check_out(self, stack: ExitStack, *, may_use_reserve: bool) -> sa.Connection:
+    def _check_out(self, stack: ExitStack, *, outside_pool: bool) -> sa.Connection:
         """Return a connection. If it is from a pool of its own, `stack` disposes of that."""
         engine = self._engine
         with as_coteries_work():
-            if not may_use_reserve or not _is_exhausted(engine.pool):
+            if not outside_pool:
                 return engine.connect()
             reserve = engine.pool.recreate()  # It has the same settings and listeners.
             stack.callback(reserve.dispose)
             return sa.Connection(engine, reserve.connect())
 
     def connect(self) -> AbstractContextManager[OwnSql]:
-        return self._connect(may_use_reserve=False)
+        return self._connect(outside_pool=False)
 
-    def connect_in_reserve(self) -> AbstractContextManager[OwnSql]:
-        return self._connect(may_use_reserve=True)
+    def is_pool_exhausted(self) -> bool:
+        pool = self._engine.pool
+        if not isinstance(pool, sa.QueuePool) or pool._max_overflow < 0:
+            return False
+        return pool.checkedout() >= pool.size() + pool._max_overflow
+
+    def connect_outside_pool(self) -> AbstractContextManager[OwnSql]:
+        return self._connect(outside_pool=True)
 
     @contextmanager
-    def _connect(self, *, may_use_reserve: bool) -> Generator[OwnSql]:
-        with ExitStack() as stack, self._check_out(stack, may_use_reserve=may_use_reserve) as connection:
+    def _connect(self, *, outside_pool: bool) -> Generator[OwnSql]:
+        with ExitStack() as stack, self._check_out(stack, outside_pool=outside_pool) as connection:
             callbacks: set[AfterCommit] = set()
             connection.info[_AFTER_COMMIT] = callbacks
             yield _OwnConnection(connection, self._sessions)
@@ -414,7 +420,7 @@ class Alchemy(Connector):
 
     def listener(self) -> tuple[Sql, Any, Callable[[], None]]:
         with ExitStack() as stack:
-            connection = self._check_out(stack, may_use_reserve=True)
+            connection = self._check_out(stack, outside_pool=self.is_pool_exhausted())
             connection.execution_options(isolation_level="AUTOCOMMIT")
             driver = connection.connection.driver_connection
             connection.detach()
@@ -422,13 +428,6 @@ class Alchemy(Connector):
 
     def bridged[T](self, work: Callable[[], T]) -> Awaitable[T]:
         return on_callers_loop(partial(asyncio_extension().AsyncSession().run_sync, lambda _: work()))
-
-
-def _is_exhausted(pool: sa.Pool) -> bool:
-    """Return whether a checkout would have to wait."""
-    if not isinstance(pool, sa.QueuePool) or pool._max_overflow < 0:
-        return False
-    return pool.checkedout() >= pool.size() + pool._max_overflow
 
 
 def _note_commit(session: Session) -> None:

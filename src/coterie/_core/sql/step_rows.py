@@ -8,11 +8,13 @@ A transaction that has only read stores `_ONLY_READ` as its failure, beside its 
 code then reads again, unless an effect has followed.
 """
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from ..errors import Outcome, Unavailable
 from .connector import Connector, Dialect, Sql
+from .schema import listed
 from .write_probe import COMMAND, WriteProbe
 
 _ROW = (
@@ -52,6 +54,8 @@ class StepRow:
     """Whether the caller needs to know `has_only_read`."""
     reads: list[StepRow] | None = None
     """For code without a journal, its reads since its last write. Such code repeats a read that is stored."""
+    other_keys: Sequence[str] = ()
+    """The keys that an earlier attempt may have used instead. `claim` adopts one that it finds."""
     has_only_read: bool = False
     probe: WriteProbe | None = field(default=None, init=False)
     """Must see the statements of the function, once `claim` has inserted a row that may be a read."""
@@ -64,6 +68,8 @@ class StepRow:
         with self.connector.needing_tables():
             inserted = sql.execute(_INSERT[dialect], **values, failure=failure, idle_ms=idle_ms)
         if inserted.changed == 1 or inserted.rows:
+            if self._adopt_other_key(sql):
+                return self.claim(sql, idle_ms, failure)
             self.probe = WriteProbe(dialect, sql, inserted) if self.may_be_a_read else None
             return None
         result, stored = (each and bytes(each) for each in sql.execute(_SELECT, key=self.key).rows[0])
@@ -74,16 +80,30 @@ class StepRow:
             self.has_only_read = False  # Another attempt has just written something after it.
         return Found(result, None if stored == _ONLY_READ else stored)
 
+    def _adopt_other_key(self, sql: Sql) -> bool:
+        if not self.other_keys:
+            return False
+        found = sql.execute(
+            f"SELECT step_key FROM coterie_step WHERE step_key IN {listed([*self.other_keys])}"
+        )
+        if not found.rows:
+            return False
+        sql.execute("DELETE FROM coterie_step WHERE step_key = :key", key=self.key)
+        self.key = found.rows[0][0]
+        self.other_keys = ()
+        return True
+
     def store(self, sql: Sql, result: bytes) -> bool:
         """Store the function's result. Return False if the row is gone, because the function rolled back."""
         probe = self.probe
         self._result = result
         self.has_only_read = probe is not None and probe.seems_to_be_a_read(sql)
         statement = _STORE
+        values = {"key": self.key, "result": result, "mark": _ONLY_READ if self.has_only_read else None}
         if probe is not None and self.has_only_read and self.connector.dialect is Dialect.POSTGRESQL:
             statement += f" RETURNING {probe.evidence}"
-        mark = _ONLY_READ if self.has_only_read else None
-        stored = sql.execute(statement, key=self.key, result=result, mark=mark)
+            values["called"] = probe.called
+        stored = sql.execute(statement, **values)
         if probe is not None and stored.rows and probe.has_hidden_writes(stored):
             self.has_only_read = False
             self._make_final(sql)

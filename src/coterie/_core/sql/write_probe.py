@@ -19,6 +19,15 @@ _LOCKING = re.compile(r"\bFOR\s+(?:NO KEY UPDATE|UPDATE|KEY SHARE|SHARE)\b")
 COMMAND = "CAST(cmin AS text)"
 _HAS_RULES = "EXISTS (SELECT FROM pg_rewrite WHERE ev_type <> '1' AND ev_class <> 'pg_settings'::regclass)"
 """A rule can turn a statement into another one, whose rows are not reported."""
+_CALLED = re.compile(r'(\w+)"?\s*\(')
+_CALLS_UNCOUNTED = r"""EXISTS (
+  WITH RECURSIVE reached (words) AS (
+    SELECT string_to_array(:called, ' ') COLLATE "C"
+    UNION
+    SELECT regexp_split_to_array(lower(concat(prosrc, pg_get_function_sqlbody(oid))), '\W+') COLLATE "C"
+    FROM reached JOIN pg_proc ON lower(proname) = ANY (words) WHERE oid >= 16384)
+  SELECT FROM reached, unnest(words) AS word WHERE word ~ '^(nextval|setval|notify|pg_notify|dblink.*)$')"""
+"""Follows the calls into the database's own functions, whose object ids begin at 16384."""
 _CHANGES = {
     Dialect.SQLITE: "SELECT total_changes()",
     Dialect.MYSQL: "SHOW STATUS WHERE Variable_name IN ('Handler_write', 'Handler_update', 'Handler_delete')",
@@ -35,8 +44,8 @@ class WriteProbe:
     def __init__(self, dialect: Dialect, sql: Sql, inserted: SqlResult) -> None:
         self.has_written: bool = False
         """Whether the transaction is known to have had an effect."""
-        self.evidence: str = COMMAND
-        """What the statement that `has_hidden_writes` examines must return."""
+        self._called: set[str] = set()
+        self._may_meet_rules = False
         self._is_over = False
         self._count = _CHANGES.get(dialect, "")
         self._changes = [*sql.execute(self._count).rows] if self._count else []
@@ -52,8 +61,23 @@ class WriteProbe:
         self.has_written = not is_harmless or _UNCOUNTED.search(statement) is not None
         if verb in _CHANGING or _LOCKING.search(code):
             self._next_command += 1
-        if verb in _CHANGING:
-            self.evidence = f"{COMMAND}, {_HAS_RULES}"
+        self._may_meet_rules |= verb in _CHANGING
+        self._called.update(_CALLED.findall(statement.lower()))
+
+    @property
+    def called(self) -> str:
+        """The names that may be those of called functions. `evidence` needs them as a parameter."""
+        return " ".join(self._called)
+
+    @property
+    def evidence(self) -> str:
+        """What the statement that `has_hidden_writes` examines must return."""
+        columns = [COMMAND]
+        if self._may_meet_rules:
+            columns.append(_HAS_RULES)
+        if self._called:
+            columns.append(_CALLS_UNCOUNTED)
+        return ", ".join(columns)
 
     def seems_to_be_a_read(self, sql: Sql) -> bool:
         """Return whether nothing is known to be written. On PostgreSQL, `has_hidden_writes` must follow."""
@@ -63,9 +87,9 @@ class WriteProbe:
         return not self.has_written
 
     def has_hidden_writes(self, stored: SqlResult) -> bool:
-        """Return whether PostgreSQL has numbered more commands than were seen, before `stored`."""
-        command, *has_rules = stored.rows[0]
-        return int(command) != self._next_command or any(has_rules)
+        """Return whether PostgreSQL has numbered more commands than were seen, or leaves a doubt."""
+        command, *doubts = stored.rows[0]
+        return int(command) != self._next_command or any(doubts)
 
 
 def _verb_of(code: str) -> str:

@@ -11,6 +11,7 @@ import threading
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
+from functools import partial
 from typing import Any
 from urllib.parse import quote, unquote
 from weakref import WeakValueDictionary
@@ -145,9 +146,9 @@ _quoted_lock = threading.RLock()
 
 
 def conceal_inputs(error: BaseException, *inputs: Callable[[], object]) -> None:
-    """Mask the secrets among the inputs of code that has raised `error`, for as long as the error lives."""
+    """Mask the secrets in `error` and among the inputs of the code that raised it, for as long as it lives."""
     secrets = Secrets()
-    for read in inputs:
+    for read in (*inputs, partial(_fields_of_error, error)):
         with suppress(Exception):  # The inputs may be what is wrong.
             secrets.collect(read())
     texts = (each for each in secrets.values if isinstance(each, str) and len(each) >= MIN_SECRET)
@@ -156,6 +157,10 @@ def conceal_inputs(error: BaseException, *inputs: Callable[[], object]) -> None:
             quoted = _quoted.setdefault(form[-MIN_SECRET:], _Quoted())
             quoted.secrets.add(form)
         vars(error).setdefault(CONCEALED, []).append(quoted)
+
+
+def _fields_of_error(error: BaseException) -> Mapping[Any, object]:
+    return _fields_in(error) or {name: each for name, each in vars(error).items() if name != CONCEALED}
 
 
 def forms_of(secret: str) -> set[str]:

@@ -124,7 +124,9 @@ class ReplicationBlock(Extension):
             await self._open_replicas()
         causal = [name for name, each in self.maps.items() if each._log == CAUSAL]
         if causal and self.followers:
-            frontier = Frontier(runtime.name, self.followers[CAUSAL], self.messenger.counters, causal[0])
+            secret = runtime.ports.entropy.secret(16)
+            counters = self.messenger.counters
+            frontier = Frontier(runtime.name, self.followers[CAUSAL], counters, causal[0], secret)
         store = runtime.ports.store
         entropy = runtime.ports.entropy
         outboxes = {

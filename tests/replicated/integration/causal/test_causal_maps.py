@@ -267,6 +267,23 @@ async def test_forged_tokens_cannot_keep_an_operation_waiting_for_lost_changes(
         await cancel_and_wait([forging])
 
 
+async def test_a_guessed_token_cannot_use_up_the_wait_for_a_write(
+    split: Cluster, wait_for: Wait, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    token = await written_on(split.nodes[0])
+    dots = msgspec.msgpack.decode(base64.urlsafe_b64decode(token + "=="))
+    guessable = {writer: number for writer, number in dots.items() if writer > 0}
+    guess = base64.urlsafe_b64encode(msgspec.msgpack.encode(guessable)).decode()
+    split.network.heal("notes-2", "log")
+    monkeypatch.setattr(frontier, "LOST_AFTER_S", 0.5)
+    async with at(split.nodes[1]):
+        wait_for(LONG_S)
+        await get("key", guess)
+        wait_for(0)
+        with pytest.raises(NotHereYet):
+            await get("key", token)
+
+
 async def test_a_malformed_token_is_refused() -> None:
     async with Cluster(app, nodes=1):
         for token in ("?", b"", None, "é.\ud800", "AAAA", "gQEA", "g" * 5000, [""] * 3 + [1]):

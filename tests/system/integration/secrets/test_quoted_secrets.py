@@ -38,6 +38,14 @@ class Rejected(CoterieError):
     pass
 
 
+@dataclass
+class Expired(Exception):
+    refresh_token: str
+
+    def __str__(self) -> str:
+        return f"{self.refresh_token} has expired"
+
+
 async def call_out(auth: str) -> None:
     raise OSError(f"cannot get /?auth={quote(auth, safe='')} with {auth!r}")
 
@@ -49,6 +57,11 @@ async def link(api_key: str) -> None:
 def shop(**options) -> tuple[App, dict]:
     app = App("shop", **options)
     app.error(Rejected)
+    app.error(Expired)
+
+    @app.task
+    async def in_a_field(_user: str) -> None:
+        raise Expired("another 1c77")
 
     @app.task(retry=TWICE)
     async def by_name(access_token: str) -> None:
@@ -81,7 +94,7 @@ def shop(**options) -> tuple[App, dict]:
     async def with_a_bug(token: str) -> None:
         raise KeyError(token)
 
-    starts = {by_type: Account(pin=SECRET), logged: Login("ada", SECRET)}
+    starts = {by_type: Account(pin=SECRET), logged: Login("ada", SECRET), in_a_field: "ada"}
     return app, dict.fromkeys((by_name, declared, passed_on, in_a_step, with_a_bug), SECRET) | starts
 
 
@@ -103,7 +116,7 @@ async def test_the_errors_of_runs_do_not_show_secrets(lines: list[str]) -> None:
     async with FaultyCluster(app) as cluster:
         for work, argument in starts.items():
             run = await work.start(argument)
-            with suppress(CoterieError):
+            with suppress(CoterieError, Expired):
                 await run.result()
             stored = await work._definition.runs().read(run.path)
             page = await show_run(cluster.nodes[0].runtime, run.path)

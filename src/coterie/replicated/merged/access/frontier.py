@@ -6,9 +6,13 @@ also has everything that its writer had seen.
 
 The position alone does not say which dots it covers. So that `compare_tokens` can tell, a token also lists
 the last delivered change of a few writers. These *hints* have a negated writer id, and cause no wait.
+
+The hint of the writer `_SEAL` is a keyed digest of the others. The wait for a lost change is timed for each
+seal, so a client that guesses a future token cannot make that wait run out in advance.
 """
 
 import asyncio
+import hashlib
 import logging
 import math
 from collections.abc import Collection
@@ -29,6 +33,7 @@ LOST_AFTER_S = 60.0
 _MAX_DOTS = 100
 """The number of update ids above which a token is compacted, to stay within its length limit."""
 _MAX_HINTS = 16
+_SEAL = -1
 _POLL_S = 0.1
 _MAX_MISSING = 10_000
 
@@ -36,7 +41,10 @@ _MAX_MISSING = 10_000
 class Frontier:
     """Waits until this node's replica has the changes that a causal token depends on."""
 
-    def __init__(self, name: str, follower: ReplicaFollower, counters: Counters, any_map: str) -> None:
+    def __init__(
+        self, name: str, follower: ReplicaFollower, counters: Counters, any_map: str, secret: bytes
+    ) -> None:
+        self._secret = secret
         self._name = name
         self._follower = follower
         self._replica = follower.replica
@@ -49,6 +57,11 @@ class Frontier:
 
     def dots(self) -> list[Dot]:
         """Return the contents of a token that covers every change in this replica."""
+        dots = self._unsealed_dots()
+        seal = hashlib.blake2s(repr(dots).encode(), key=self._secret, digest_size=4).digest()
+        return [*dots, (_SEAL, int.from_bytes(seal) or 1)] if dots else []
+
+    def _unsealed_dots(self) -> list[Dot]:
         replica = self._replica
         ahead = dict(self._replica.view.ahead)
         if len(ahead) > _MAX_DOTS:
@@ -66,7 +79,7 @@ class Frontier:
 
     async def compact(self) -> None:
         """Shorten long tokens by writing an empty change, whose id stands for all changes before it."""
-        if len(self._replica.view.ahead) > _MAX_DOTS and len(self.dots()) > _MAX_DOTS:
+        if len(self._replica.view.ahead) > _MAX_DOTS and len(self._unsealed_dots()) > _MAX_DOTS:
             with suppress(CoterieError):
                 await self._replica.write(self._empty_key, lambda entries, dot: (Delta(dot, ()), entries))
 
@@ -84,7 +97,8 @@ class Frontier:
         generations = {writer for writer, _ in needed}.intersection(logged.head.generations)
         if not missing or (generations and logged.generation not in generations):
             return True  # A token from before a restore of the engine requires nothing.
-        return self._is_lost(hash(frozenset(missing)), waits_since)
+        seals = {dot for dot in needed if dot[0] == _SEAL}
+        return self._is_lost(hash(frozenset(missing | seals)), waits_since)
 
     def _is_lost(self, missing: int, waits_since: float) -> bool:
         now = self._time()
