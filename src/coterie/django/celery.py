@@ -77,11 +77,12 @@ class _DjangoWorker(WorkerBroker):
             self._insert(joined, message)
             _uncommitted.add(message, connection)
             return
-        for other in connections.all(initialized_only=True):
-            if other.in_atomic_block and not in_test_case(other):  # This database has no outbox.
-                _uncommitted.add(message, other)
-                other.on_commit(partial(self.send, message, is_repeated=is_repeated))
-                return
+        initialized = connections.all(initialized_only=True)
+        if without_outbox := [
+            each for each in initialized if each.in_atomic_block and not in_test_case(each)
+        ]:
+            self._send_after_commits(message, without_outbox, is_repeated=is_repeated)
+            return
         with ExitStack() as stack:
             if IS_BEAT.get():
                 # Jobs may be hours apart, and a connection that the network has dropped would hang beat.
@@ -97,6 +98,18 @@ class _DjangoWorker(WorkerBroker):
                 stack.enter_context(_brief_connections())
                 stack.callback(connection.close)
             self._commit(message, is_repeated=is_repeated)
+
+    def _send_after_commits(
+        self, message: CeleryMessage, pending: list[BaseDatabaseWrapper], *, is_repeated: bool
+    ) -> None:
+        def on_commit(connection: BaseDatabaseWrapper) -> None:
+            pending.remove(connection)
+            if not pending:
+                self.send(message, is_repeated=is_repeated)
+
+        for connection in pending:
+            _uncommitted.add(message, connection)
+            connection.on_commit(partial(on_commit, connection))
 
     def _commit(self, message: CeleryMessage, *, is_repeated: bool) -> None:
         with raising_unavailable(partial(discard, connections[db.name])), ExitStack() as stack:

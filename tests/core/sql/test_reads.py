@@ -149,7 +149,11 @@ CREATE FUNCTION number() RETURNS bigint LANGUAGE sql RETURN nextval('invoices');
 CREATE FUNCTION "Nested"() RETURNS bigint LANGUAGE plpgsql AS $$ BEGIN RETURN NUMBER(); END $$;
 CREATE FUNCTION announce() RETURNS bigint LANGUAGE plpgsql AS $$
   BEGIN NOTIFY shop; RETURN (SELECT count(*) FROM sales); END $$;
-CREATE FUNCTION sold() RETURNS bigint LANGUAGE sql AS 'SELECT count(*) FROM sales'
+CREATE FUNCTION "next-one"(n bigint DEFAULT nextval('invoices')) RETURNS bigint LANGUAGE sql RETURN n;
+CREATE VIEW numbered AS SELECT number();
+CREATE FUNCTION sold() RETURNS bigint LANGUAGE sql AS $$
+  -- Neither nextval('invoices') nor /* this */ is code; notify nobody.
+  SELECT count(*) AS number FROM sales, (SELECT true AS notify) AS settings WHERE notify $$
 """
 
 
@@ -159,16 +163,16 @@ def test_a_stored_function_is_repeated_only_if_it_has_no_effect(urls) -> None:
     shop.sql(FUNCTIONS)
 
     @shop.transaction
-    def call(session: Session, name: str) -> int:
-        return session.scalar(sa.text(f"SELECT {name}()"))
+    def call(session: Session, what: str) -> int:
+        return session.scalar(sa.text(f"SELECT * FROM {what}"))
 
     for attempt in range(2):
-        for name in ("number", '"Nested"', "announce", "sold"):
+        for name in ("number()", '"Nested" ()', '"next-one"()', "numbered", "announce()", "sold()"):
             with committing_once(name, "task/1"):
                 seen.append(call(name))
         shop.sql(f"INSERT INTO sales VALUES ('{attempt}')")
     shop.engine.dispose()
-    assert seen == [1, 2, 0, 0, 1, 2, 0, 1]
+    assert seen == [1, 2, 3, 4, 0, 0, 1, 2, 3, 4, 0, 1]
 
 
 @pytest.mark.parametrize("urls", BLOCKING, indirect=True)
@@ -176,11 +180,11 @@ def test_code_without_a_journal_may_spell_a_call_differently_in_a_retry(urls) ->
     shop = Shop(urls)
 
     @shop.transaction
-    def add(session: Session, what: str, price: int = 1) -> str:
+    def add(session: Session, what: str, price: int = 1, tax: int = 2, **_notes: str) -> str:
         return sell(session, what)
 
     spellings = [partial(add, "tea"), partial(add, what="tea"), partial(add, "tea", 1)]
-    spellings += [partial(add, "tea", price=1), partial(add, price=1, what="tea")]
+    spellings += [partial(add, "tea", price=1), partial(add, price=1, what="tea"), partial(add, "tea", tax=2)]
     draws = random.Random(1)
     for calls in (1, 3, 2, 3, 4, 4, 1, 4):
         with committing_once("key", "task/1"):

@@ -9,12 +9,16 @@ from collections import defaultdict
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import contextmanager
 from inspect import Signature
+from itertools import chain, combinations
 from typing import Any, NamedTuple, Protocol, cast
 
 from ..concurrency.patches import patch_thread_pool_submit, patch_thread_start
 from ..concurrency.threads import UNJOURNALED, unjournaled_attempt
 from ..replay.commands import Arguments
 from .step_rows import StepRow
+
+_MAX_OPTIONAL = 6
+"""Each parameter that has its default value doubles the ways to write a call."""
 
 
 class ResultFormat(Protocol):
@@ -87,18 +91,22 @@ class Once:
 
 def spellings_of(signature: Signature, given: Arguments) -> Iterator[Arguments]:
     """Yield the ways to pass the same values: by position or by name, with or without the defaults."""
-    parameters = signature.parameters
-    if any(each.kind in {each.VAR_POSITIONAL, each.VAR_KEYWORD} for each in parameters.values()):
-        return
     bound = signature.bind(*given.positional, **given.keywords)
-    as_given = dict(bound.arguments)
+    as_given = {*bound.arguments, *given.keywords}
     bound.apply_defaults()
-    fewest = {name: each for name, each in as_given.items() if each != parameters[name].default}
-    for values in (as_given, bound.arguments, fewest):
-        names = list(values)
-        for count in range(len(names) + 1):
-            if names[:count] == list(parameters)[:count]:
-                positional = tuple(values[name] for name in names[:count])
+    parameters = signature.parameters.values()
+    by_position = [each.name for each in parameters if each.kind < each.VAR_POSITIONAL]
+    further = bound.args[len(by_position) :]
+    values = dict(zip(by_position, bound.args, strict=False)) | bound.kwargs
+    optional = [each.name for each in parameters if each.name in values and values[each.name] == each.default]
+    for name in set(optional[_MAX_OPTIONAL:]) - as_given:
+        del values[name]
+    del optional[_MAX_OPTIONAL:]
+    for omitted in chain.from_iterable(combinations(optional, size) for size in range(len(optional) + 1)):
+        names = [name for name in values if name not in omitted]
+        for count in range(len(by_position) if further else 0, len(by_position) + 1):
+            if names[:count] == by_position[:count]:
+                positional = (*(values[name] for name in names[:count]), *further)
                 yield Arguments(positional, {name: values[name] for name in names[count:]})
 
 

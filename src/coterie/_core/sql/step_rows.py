@@ -102,7 +102,7 @@ class StepRow:
         values = {"key": self.key, "result": result, "mark": _ONLY_READ if self.has_only_read else None}
         if probe is not None and self.has_only_read and self.connector.dialect is Dialect.POSTGRESQL:
             statement += f" RETURNING {probe.evidence}"
-            values["called"] = probe.called
+            values |= probe.parameters
         stored = sql.execute(statement, **values)
         if probe is not None and stored.rows and probe.has_hidden_writes(stored):
             self.has_only_read = False

@@ -5,6 +5,7 @@ server's counter reveals what no text does, such as the writes of a stored funct
 """
 
 import re
+from importlib.resources import files
 
 from .connector import Dialect, Sql, SqlResult
 
@@ -19,15 +20,8 @@ _LOCKING = re.compile(r"\bFOR\s+(?:NO KEY UPDATE|UPDATE|KEY SHARE|SHARE)\b")
 COMMAND = "CAST(cmin AS text)"
 _HAS_RULES = "EXISTS (SELECT FROM pg_rewrite WHERE ev_type <> '1' AND ev_class <> 'pg_settings'::regclass)"
 """A rule can turn a statement into another one, whose rows are not reported."""
-_CALLED = re.compile(r'(\w+)"?\s*\(')
-_CALLS_UNCOUNTED = r"""EXISTS (
-  WITH RECURSIVE reached (words) AS (
-    SELECT string_to_array(:called, ' ') COLLATE "C"
-    UNION
-    SELECT regexp_split_to_array(lower(concat(prosrc, pg_get_function_sqlbody(oid))), '\W+') COLLATE "C"
-    FROM reached JOIN pg_proc ON lower(proname) = ANY (words) WHERE oid >= 16384)
-  SELECT FROM reached, unnest(words) AS word WHERE word ~ '^(nextval|setval|notify|pg_notify|dblink.*)$')"""
-"""Follows the calls into the database's own functions, whose object ids begin at 16384."""
+_NAME = re.compile(r'"([^"]+)"|(\w+)')
+_REACHES_UNCOUNTED = files(__package__).joinpath("reaches_uncounted.sql").read_text()
 _CHANGES = {
     Dialect.SQLITE: "SELECT total_changes()",
     Dialect.MYSQL: "SHOW STATUS WHERE Variable_name IN ('Handler_write', 'Handler_update', 'Handler_delete')",
@@ -44,7 +38,7 @@ class WriteProbe:
     def __init__(self, dialect: Dialect, sql: Sql, inserted: SqlResult) -> None:
         self.has_written: bool = False
         """Whether the transaction is known to have had an effect."""
-        self._called: set[str] = set()
+        self._statements: set[str] = set()
         self._may_meet_rules = False
         self._is_over = False
         self._count = _CHANGES.get(dialect, "")
@@ -62,21 +56,21 @@ class WriteProbe:
         if verb in _CHANGING or _LOCKING.search(code):
             self._next_command += 1
         self._may_meet_rules |= verb in _CHANGING
-        self._called.update(_CALLED.findall(statement.lower()))
+        self._statements.add(statement)
 
     @property
-    def called(self) -> str:
-        """The names that may be those of called functions. `evidence` needs them as a parameter."""
-        return " ".join(self._called)
+    def parameters(self) -> dict[str, str]:
+        """The parameters of `evidence`."""
+        statements = "\n".join(self._statements)
+        names = {quoted or word.lower() for quoted, word in _NAME.findall(statements)}
+        return {"statements": statements, "names": '"'.join(names)}
 
     @property
     def evidence(self) -> str:
         """What the statement that `has_hidden_writes` examines must return."""
-        columns = [COMMAND]
+        columns = [COMMAND, _REACHES_UNCOUNTED]
         if self._may_meet_rules:
             columns.append(_HAS_RULES)
-        if self._called:
-            columns.append(_CALLS_UNCOUNTED)
         return ", ".join(columns)
 
     def seems_to_be_a_read(self, sql: Sql) -> bool:

@@ -146,9 +146,9 @@ _quoted_lock = threading.RLock()
 
 
 def conceal_inputs(error: BaseException, *inputs: Callable[[], object]) -> None:
-    """Mask the secrets in `error` and among the inputs of the code that raised it, for as long as it lives."""
+    """Mask the secrets in `error` and in the inputs of the code that raised it, for as long as it lives."""
     secrets = Secrets()
-    for read in (*inputs, partial(_fields_of_error, error)):
+    for read in (*inputs, *(partial(_state_of, each) for each in errors_behind(error))):
         with suppress(Exception):  # The inputs may be what is wrong.
             secrets.collect(read())
     texts = (each for each in secrets.values if isinstance(each, str) and len(each) >= MIN_SECRET)
@@ -159,8 +159,24 @@ def conceal_inputs(error: BaseException, *inputs: Callable[[], object]) -> None:
         vars(error).setdefault(CONCEALED, []).append(quoted)
 
 
-def _fields_of_error(error: BaseException) -> Mapping[Any, object]:
-    return _fields_in(error) or {name: each for name, each in vars(error).items() if name != CONCEALED}
+def errors_behind(*errors: BaseException | None) -> Iterator[BaseException]:
+    """Yield these errors, and all that their tracebacks would show."""
+    pending = list(errors)
+    seen = set()
+    while pending:
+        error = pending.pop()
+        if error is not None and id(error) not in seen:
+            seen.add(id(error))
+            yield error
+            pending += [error.__cause__, error.__context__]
+            if isinstance(error, BaseExceptionGroup):
+                pending += error.exceptions
+
+
+def _state_of(error: BaseException) -> dict[str, object]:
+    """Return the attributes of an error, including those in slots."""
+    slots = (name for cls in type(error).__mro__ for name in vars(cls).get("__slots__", ()))
+    return {name: getattr(error, name, None) for name in (*vars(error), *slots) if name != CONCEALED}
 
 
 def forms_of(secret: str) -> set[str]:

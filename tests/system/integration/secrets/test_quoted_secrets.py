@@ -38,7 +38,7 @@ class Rejected(CoterieError):
     pass
 
 
-@dataclass
+@dataclass(slots=True)
 class Expired(Exception):
     refresh_token: str
 
@@ -58,6 +58,10 @@ def shop(**options) -> tuple[App, dict]:
     app = App("shop", **options)
     app.error(Rejected)
     app.error(Expired)
+
+    @app.task(retry=TWICE)
+    async def in_a_cause(_user: str) -> None:
+        raise OSError("no login") from ExceptionGroup("all", [Expired("a third 1c77")])
 
     @app.task
     async def in_a_field(_user: str) -> None:
@@ -94,7 +98,12 @@ def shop(**options) -> tuple[App, dict]:
     async def with_a_bug(token: str) -> None:
         raise KeyError(token)
 
-    starts = {by_type: Account(pin=SECRET), logged: Login("ada", SECRET), in_a_field: "ada"}
+    starts = {
+        by_type: Account(pin=SECRET),
+        logged: Login("ada", SECRET),
+        in_a_field: "ada",
+        in_a_cause: "ada",
+    }
     return app, dict.fromkeys((by_name, declared, passed_on, in_a_step, with_a_bug), SECRET) | starts
 
 
