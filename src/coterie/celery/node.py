@@ -335,7 +335,7 @@ async def _start(broker: Broker, worker: _Worker) -> Node:
             "lists them: %s",
             ", ".join(left_out),
         )
-    node = await start_despite_outage(lambda: Node(broker.app, config), worker.is_stopping)
+    node = await start_despite_outage(lambda: Node(broker.app, config), worker.is_stopping, owns_process=True)
     if node is None:
         raise NotRunning("the worker was told to stop before its node could start")
     return node

@@ -19,6 +19,7 @@ from coterie._core.system import SystemClock
 from coterie._ops.admin.queues import pause_queue, resume_queue
 from coterie._ops.admin.run_details import show_run
 from coterie._ops.doctor import export
+from coterie._ops.doctor.doctor import doctor
 from coterie.events import Topic
 from coterie.testing import Cluster, cluster
 
@@ -349,6 +350,35 @@ def test_a_single_thread_is_not_lost_to_a_hung_task(monkeypatch: pytest.MonkeyPa
             bank_answers.set()
 
     monkeypatch.setattr(cluster, "NodeConfig", partial(NodeConfig, threads=1))
+    simulate(drill)
+
+
+def test_a_run_that_gets_no_thread_says_why() -> None:
+    async def drill() -> None:
+        async with Billing() as c:
+            runs = await many(c.collect.start)
+            await asyncio.sleep(610)
+            stories = {(await show_run(c.nodes[0].runtime, run.path)).story for run in runs}
+            assert any("hung attempts hold those of billing-1" in story for story in stories)
+            assert not any("waits for a node" in story for story in stories)
+            bank_answers.set()
+
+    simulate(drill)
+
+
+def test_each_function_that_hangs_is_named() -> None:
+    app = App("billing")
+    tasks = [app.task(name=f"charge{number}")(await_bank) for number in range(8)]
+
+    async def drill() -> None:
+        async with Cluster(app, nodes=1, lease_s=60) as c:
+            for task in tasks:
+                await task.start()
+            await asyncio.sleep(610)
+            found = (await doctor(c.nodes[0].runtime)).findings
+            assert all(any(repr(task.name) in each.summary for each in found) for task in tasks)
+            bank_answers.set()
+
     simulate(drill)
 
 

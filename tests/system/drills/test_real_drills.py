@@ -21,7 +21,10 @@ import pytest
 import sqlalchemy as sa
 from core.engines.sqlite.sqlite_sample import configure_writer
 from core.runs.real_nodes import query, results, running
+from core.sql.mariadb_server import mariadb
+from core.sql.own_shop import Shop
 from on_call import alerts, findings, samples
+from requirements import program
 from servers import fresh_name
 from sqlalchemy.orm import Session, sessionmaker
 from virtual import until
@@ -129,6 +132,36 @@ async def test_a_forgotten_transaction_in_a_separate_database_is_named_and_the_r
             await results(*runs)
 
 
+@pytest.mark.nightly
+async def test_a_forgotten_transaction_in_mysql_is_named(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    sooner = binding.BLOCKING_SESSIONS_OF_MYSQL.replace("30 SECOND", "1 SECOND")
+    monkeypatch.setattr(binding, "BLOCKING_SESSIONS_OF_MYSQL", sooner)
+    install = (program("mariadb-install-db"), "--no-defaults", f"--datadir={tmp_path}/data", "--user=root")
+    await asyncio.to_thread(subprocess.run, install, check=True, capture_output=True)  # For the schema `sys`.
+    with mariadb(tmp_path / "data") as server:
+        with sa.create_engine(server, poolclass=sa.NullPool).connect() as admin:
+            admin.execute(sa.text("CREATE DATABASE shop"))
+        url = server.set(database="shop")
+        shop = Shop((url, url), poolclass=sa.NullPool)
+        shop.sql("INSERT INTO sales VALUES ('tea')")
+
+        @shop.app.task
+        @shop.transaction
+        def rename(session: Session) -> None:
+            session.execute(sa.text("UPDATE sales SET what = 'rum'"))
+
+        async with running(shop.app, f"sqlite:///{tmp_path}/a.db") as node:
+            forgotten = shop.outside.connect()
+            pid = forgotten.scalar(sa.text("SELECT CONNECTION_ID() FROM sales FOR UPDATE"))
+            run = await rename.start()
+            await is_named(node, "blocking_transaction", f"the process {pid} holds")
+            shop.sql((await findings(node))["blocking_transaction"].command)
+            forgotten.invalidate()
+            await results(run)
+
+
 @pytest.mark.servers("postgres")
 async def test_a_missing_index_is_named_and_built_again(postgres_url: str, tmp_path: Path) -> None:
     (tmp_path / "a.py").write_text('from coterie import App\napp = App("videos")')
@@ -216,7 +249,7 @@ async def test_a_node_without_file_descriptors_claims_nothing_until_it_has_some(
 
 
 PROGRAM = """
-import asyncio, pathlib, pdb, sys, time
+import asyncio, pathlib, pdb, re, sys, time
 from coterie import App, Node, NodeConfig, Retry
 from coterie._ops.node import watchdog
 
@@ -230,6 +263,8 @@ async def fetch_prices(how: str) -> None:
     pathlib.Path("began").touch()
     if how == "debugged":
         pdb.Pdb(stdin=open("commands"), stdout=sys.stderr).set_trace()
+    elif how == "matching":
+        re.match("(a+)+$", "a" * 60 + "!")
     else:
         time.sleep(float(how))
 
@@ -287,6 +322,36 @@ async def test_a_blocked_node_names_the_place_and_exits_until_the_run_is_parked(
             assert node.returncode == 75
     assert status_of("fetch_prices/1") == "parked"
     assert re.search(r"the event loop is blocked at shop.py:\d+ in fetch_prices", Path("log").read_text())
+
+
+@pytest.mark.usefixtures("shop")
+async def test_a_node_that_c_code_blocks_prints_the_place_and_dies() -> None:
+    coterie("runs", "start", "shop.py", "fetch_prices", '{"how": "matching"}')
+    with node_process() as node:
+        await until(lambda: node.poll() is not None, 40)
+    assert node.returncode == -signal.SIGVTALRM
+    assert re.search(r'shop.py", line \d+ in fetch_prices', Path("log").read_text())
+
+
+CELERY = """
+from celery import Celery
+from coterie.celery import CeleryWorker
+from shop import app
+
+celery = Celery("shop", broker="coterie://")
+CeleryWorker(app, celery)
+"""
+
+
+@pytest.mark.usefixtures("shop")
+def test_a_celery_worker_stops_if_its_node_stays_blocked() -> None:
+    Path("worker.py").write_text(CELERY)
+    environment = os.environ | {"COTERIE_LEASE_S": "0.75", "COTERIE_ENGINE": "sqlite:///engine.db"}
+    coterie("runs", "start", "shop.py", "fetch_prices", '{"how": "600"}', "--engine=sqlite:///engine.db")
+    words = (sys.executable, "-m", "celery", "-A", "worker:celery", "worker", "--concurrency=1")
+    ran = subprocess.run(words, env=environment, capture_output=True, text=True, check=False, timeout=60)
+    assert ran.returncode == 1
+    assert re.search(r"blocked at shop.py:\d+ in fetch_prices, so this node exits", ran.stderr)
 
 
 @pytest.mark.usefixtures("shop")

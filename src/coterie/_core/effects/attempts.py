@@ -14,6 +14,13 @@ from ..ports.context import CURRENT
 from .stalls import Stall, mark_waiting_on
 
 _BARRED_S = 30.0
+HAS_HUNG_THREADS = "hung_threads"
+"""The key in `Member.announced` of a node on which hung attempts keep others from getting a thread."""
+
+
+def function_title(name: str, *, is_task: bool) -> str:
+    """Return the `AttemptName.function` of a task or a step."""
+    return f"the {'task' if is_task else 'step'} {name!r}"
 
 
 class AttemptName(NamedTuple):

@@ -95,8 +95,8 @@ class Runtime:
     """Published as `Member.units`."""
     is_unfit: bool = False
     """Whether the node must claim no runs for now. See `node/hangs.py`."""
-    on_fit: Callable[[], None] | None = None
-    """Called when that is over."""
+    fitness_followers: tuple[Callable[[], None], ...] = ()
+    """Called when that changes."""
     failure: CoterieError | None = None
     """The error that made the node shut itself down. A server in which the node is mounted keeps running."""
     left_behind: CoterieError | None = None
@@ -179,10 +179,10 @@ class Runtime:
 
     def set_unfit(self, *, is_unfit: bool) -> None:
         """Change `is_unfit`."""
-        was_unfit = self.is_unfit
-        self.is_unfit = is_unfit
-        if was_unfit and not is_unfit and self.on_fit is not None:
-            self.on_fit()
+        if is_unfit != self.is_unfit:
+            self.is_unfit = is_unfit
+            for follower in self.fitness_followers:
+                follower()
 
     def block[B: Block](self, kind: type[B]) -> B:
         """Return the block of this type. Raises `LookupError` if the node has none."""

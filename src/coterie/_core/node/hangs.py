@@ -20,7 +20,7 @@ from typing import NoReturn
 from ..cluster.membership import MembershipBlock, MemberState
 from ..concurrency.background import Background
 from ..concurrency.stacks import format_stack, place_of
-from ..effects.attempts import WatchedAttempt
+from ..effects.attempts import HAS_HUNG_THREADS, WatchedAttempt, function_title
 from ..effects.stalls import Hang, Stall, StalledWork
 from ..errors import CoterieError
 from ..kernel.runtime import Block, Runtime
@@ -64,7 +64,7 @@ class HangBlock(Block):
         self._reserve = 0
         self._asked_engine_at = -math.inf
         self._lacks_descriptors = False
-        self._announced = False, False
+        self._announced = False, False, False
 
     async def run(self) -> None:
         self._background.run("looking for attempts that hang", self._keep_looking)
@@ -148,12 +148,14 @@ class HangBlock(Block):
             for each in self._membership.members
         )
         runtime.set_unfit(is_unfit=steps_back or self._lacks_descriptors)
-        if (state := (self.has_only_hung_threads, steps_back)) != self._announced:
+        has_hung_threads = self.has_only_hung_threads or bool(self._attempts.barred)
+        if (state := (self.has_only_hung_threads, has_hung_threads, steps_back)) != self._announced:
             if steps_back:
                 _log.warning(
                     "all threads hang, so this node leaves its partitions and new runs to the others"
                 )
-            announced = runtime.announced | ({_IS_UNFIT: True} if self.has_only_hung_threads else {})
+            flags = {_IS_UNFIT: self.has_only_hung_threads, HAS_HUNG_THREADS: has_hung_threads}
+            announced = runtime.announced | {name: True for name, is_set in flags.items() if is_set}
             with suppress(CoterieError):
                 await self._membership.membership.update(
                     announced=announced, units=() if steps_back else runtime.units
@@ -236,7 +238,7 @@ async def _tasks_that_wait_for_threads(runs: Runs) -> set[str]:
     oldest = list((await read_runs(runs, [front.oldest.path for front in fronts])).values())
     obstacles = await obstacles_of(runs, oldest)
     return {
-        f"the task {run.name!r}"
+        function_title(run.name, is_task=True)
         for run in oldest
         if run.workflow in definitions and definitions[run.workflow].pool == THREADS
         if run.path not in obstacles and not runs.controls.current.is_paused(run.routing.queue)

@@ -59,6 +59,7 @@ class Node:
         self.app = app
         """The app that the node runs."""
         self._member = member
+        self._owns_process = False
         import_lazy_modules_of_program(app)
         self.config: NodeConfig = configured(app, config or NodeConfig())
         """The node's settings."""
@@ -110,17 +111,19 @@ class Node:
             await runtime.prepare()
             if self.config.http != "off":
                 await self._http.start(self._metrics, self._stack)
+            self._watch_loop()  # The first run may block it.
             await runtime.run()
             self._metrics.start()
-            watchdog = runtime.bindings[LoopWatchdog] = LoopWatchdog(runtime.lease_s)
-            if not runtime.ports.is_for_tests and not getattr(
-                asyncio.get_running_loop(), "virtual_time", False
-            ):
-                watchdog.start()
-                self._stack.callback(watchdog.stop)
         except BaseException:
             await self.close()
             raise
+
+    def _watch_loop(self) -> None:
+        if self.runtime.ports.is_for_tests or getattr(asyncio.get_running_loop(), "virtual_time", False):
+            return
+        watchdog = LoopWatchdog(self.runtime.lease_s, may_exit=self._owns_process)
+        watchdog.start()
+        self._stack.callback(watchdog.stop)
 
     def _check_without_membership(self) -> None:
         guarantees = self.runtime.ports.store.guarantees

@@ -14,8 +14,12 @@ _LONGEST_PAUSE_S = 2.0
 _REPORT_S = 30.0
 
 
-async def start_despite_outage(new_node: Callable[[], Node], stop: asyncio.Event) -> Node | None:
+async def start_despite_outage(
+    new_node: Callable[[], Node], stop: asyncio.Event, *, owns_process: bool = False
+) -> Node | None:
     """Return a started node, as soon as its engine and its databases can be reached.
+
+    If it `owns_process`, it ends the process when its event loop stays blocked.
 
     Returns None if `stop` is set before that. Raises the errors of `Node.start`, except `Unavailable`.
     """
@@ -24,7 +28,9 @@ async def start_despite_outage(new_node: Callable[[], Node], stop: asyncio.Event
     failures = 0
     while not stop.is_set():
         try:
-            return await _start(new_node(), stop)
+            node = new_node()
+            node._owns_process = owns_process
+            return await _start(node, stop)
         except Unavailable as error:
             if time() >= report_at:
                 report_at = time() + _REPORT_S

@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from functools import cached_property, partial
 from typing import Any, Literal, NamedTuple
 
@@ -15,7 +15,7 @@ from ..kernel.runtime import Runtime
 from ..ports.places import Place
 from ..ports.run_table import BlockingSession
 from ..storage.places import PlaceRecord
-from ..system.pg_locks import BLOCKING_SESSIONS
+from ..system.sql_locks import BLOCKING_SESSIONS, BLOCKING_SESSIONS_OF_MYSQL
 from .connector import THE_DATABASE, Connector, Dialect, OwnSql, Sql, SqlResult
 from .engine_record import EngineIdentity, EngineRecord, engine_identity
 from .outbox import apply_row, is_plain_start, lane_of, time_in
@@ -256,10 +256,14 @@ class TablesBinding:
         return [StuckRow(*row) for row in found.rows]
 
     async def blocking_sessions(self) -> list[BlockingSession]:
-        """Return the sessions for whose locks others have long waited. Only PostgreSQL is asked."""
-        if self.connector.dialect is not Dialect.POSTGRESQL:
-            return []
-        return [BlockingSession(*row) for row in (await self.execute(BLOCKING_SESSIONS)).rows]
+        """Return the sessions for whose locks others have long waited. SQLite does not know them."""
+        if self.connector.dialect is Dialect.POSTGRESQL:
+            return [BlockingSession(*row) for row in (await self.execute(BLOCKING_SESSIONS)).rows]
+        if self.connector.dialect is Dialect.MYSQL:
+            with suppress(Exception):  # The user may not have the rights, and each driver has its own error.
+                found = await self.execute(BLOCKING_SESSIONS_OF_MYSQL)
+                return [BlockingSession(pid, text, f"KILL {pid};") for pid, text in found.rows]
+        return []
 
     async def stalled(self, wait_s: float) -> str | None:
         """Return the subject of the first unblocked row, if that row is still first after `wait_s`."""

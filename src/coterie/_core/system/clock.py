@@ -3,7 +3,8 @@
 import asyncio
 import time
 from collections.abc import Callable
-from contextlib import suppress
+
+from ..concurrency.background import wait_at_most
 
 # macOS has no CLOCK_BOOTTIME. Its CLOCK_MONOTONIC, unlike `time.monotonic`, advances during suspend.
 _BOOTTIME = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
@@ -32,6 +33,4 @@ class SystemClock:
         await asyncio.sleep(seconds)
 
     async def wait(self, woken: asyncio.Event, seconds: float, *, due_at: float) -> None:
-        with suppress(TimeoutError):
-            async with asyncio.timeout(seconds):
-                await woken.wait()
+        await wait_at_most(woken, seconds)

@@ -53,6 +53,7 @@ class Brokers:
         self._logs: dict[BaseTopic[Any], ExternalLog] = {}
         self._by_group: dict[ConsumerGroup, GroupMember] = {}
         self._prepared: set[GroupMember] = set()
+        self._memberships: list[asyncio.Task[None]] = []
         self._resources = AsyncExitStack()
         self._background = Background(runtime.ports.entropy.random, longest_pause_s=5.0)
 
@@ -179,8 +180,21 @@ class Brokers:
     def join(self, groups: Groups) -> None:
         """Join the consumer groups in the background."""
         for member in self._by_group.values():
-            self._background.run(f"the consumer group {member.name}", partial(self._join, member, groups))
             self._background.run(f"committing the offsets of {member.name}", member.keep_committing)
+        follow_fitness = partial(self._follow_fitness, groups)
+        self._runtime.fitness_followers += (follow_fitness,)
+        follow_fitness()
+
+    def _follow_fitness(self, groups: Groups) -> None:
+        """Be a member only while the node can work, so that the broker gives its partitions to others."""
+        for task in self._memberships:
+            task.cancel()
+        self._memberships.clear()
+        if self._runtime.is_unfit or groups.leaving:
+            return
+        for member in self._by_group.values():
+            join = partial(self._join, member, groups)
+            self._memberships.append(self._background.run(f"the consumer group {member.name}", join))
 
     async def _join(self, member: GroupMember, groups: Groups) -> None:
         is_starting = member in self._prepared

@@ -122,6 +122,45 @@ def test_the_database_is_the_default_engine_and_migrate_prepares_it(project: Pro
     assert listed.endswith("  python manage.py coterie run\n")
 
 
+EXHAUSTED_POOL = """
+import asyncio, time
+from django.conf import settings
+from django.db import connection, transaction
+from coterie import Node, NodeConfig
+from coterie.django import app, db
+from probe.tasks import note
+
+def start_and_keep_all_connections():
+    taken = connection.pool.getconn()
+    with transaction.atomic():
+        db.start(note, "a")
+    deadline = time.monotonic() + 15
+    while connection.cursor().execute("SELECT count(*) FROM coterie_outbox").fetchone()[0]:
+        assert time.monotonic() < deadline, "the relay has no connection"
+        time.sleep(0.05)
+    connection.pool.putconn(taken)
+    connection.close()
+
+async def main():
+    node = Node(app, NodeConfig(engine="sqlite:///engine.db", http="off"))
+    await node.start()
+    try:
+        await asyncio.to_thread(start_and_keep_all_connections)
+    finally:
+        await node.close()
+
+settings.DATABASES["default"]["CONN_MAX_AGE"] = 0
+settings.DATABASES["default"]["OPTIONS"]["pool"] = {"min_size": 1, "max_size": 2}
+asyncio.run(main())
+"""
+
+
+@on_postgres
+def test_the_relay_goes_on_while_the_pool_is_exhausted(project: Project) -> None:
+    project.run(MANAGE, "migrate")
+    project.run(MANAGE, "shell", "-c", EXHAUSTED_POOL)
+
+
 DIRECT_STARTS = """
 from django.db import connection, transaction
 from django.test.utils import CaptureQueriesContext

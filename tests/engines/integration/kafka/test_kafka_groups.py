@@ -17,7 +17,7 @@ from virtual import FaultyCluster, entries, increment
 from virtual import until as until_true
 
 from coterie import App, Retry, Transaction
-from coterie._core.node import connect
+from coterie._core.node import connect, hangs
 from coterie.engines.api import Commit, Put
 from coterie.errors import InvalidConfiguration, Unavailable
 from coterie.events import Event, Topic, View
@@ -214,6 +214,25 @@ async def test_topics_share_one_member_and_a_view_has_none(cluster: lab.Cluster)
         groups = await asyncio.wrap_future(first.admin.list_consumer_groups())
     assert [member.client_id for member in group.members] == ["billing-7"]
     assert not [each for each in groups.valid if "sums" in each.group_id]
+
+
+async def test_a_node_that_cannot_work_leaves_the_group_until_it_can(
+    cluster: lab.Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    owner = await with_numbers(cluster, 1)
+    billing = Billing(owner, tmp_path)
+
+    async def has_no_members() -> bool:
+        described = owner.admin.describe_consumer_groups([owner.group])[owner.group]
+        return not (await asyncio.wrap_future(described)).members
+
+    async with billing.running():
+        assert await billing.notes_until(0) == [0]
+        with monkeypatch.context() as patched:
+            patched.setattr(hangs, "_has_spare_descriptors", lambda: False)
+            await until_true(has_no_members, 30)
+            await owner.send(1)
+        assert await billing.notes_until(1) == [1]
 
 
 async def replay_all(nodes: Cluster, expected: int) -> None:

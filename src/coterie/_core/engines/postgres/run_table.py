@@ -32,7 +32,7 @@ from ...ports.run_table import (
     TimedKey,
 )
 from ...ports.store import Entry
-from ...system.pg_locks import BLOCKING_SESSIONS
+from ...system.sql_locks import BLOCKING_SESSIONS
 from ..common.prefixes import prefix_upper_bound
 from .database import AdHocQuery, PostgresDatabase
 from .indexes import VALID_INDEXES, missing_indexes
@@ -239,7 +239,7 @@ class PostgresRunTable:
         return [KeyBacklog(*row) for row in rows]
 
     async def missing_indexes(self) -> list[str]:
-        [[revision]] = await self._database.query("SELECT routines FROM coterie.meta")
+        revision = await self._routines_revision()
         valid = {name for (name,) in await self._database.query(VALID_INDEXES)}
         return list(missing_indexes(valid, is_migrated=revision >= ROUTINES_REVISION))
 
@@ -247,8 +247,11 @@ class PostgresRunTable:
         return [BlockingSession(*row) for row in await self._database.query(BLOCKING_SESSIONS)]
 
     async def has_key_limits(self) -> bool:
+        return await self._routines_revision() >= KEY_LIMITS_REVISION
+
+    async def _routines_revision(self) -> int:
         [[revision]] = await self._database.query("SELECT routines FROM coterie.meta")
-        return bool(revision >= KEY_LIMITS_REVISION)
+        return int(revision)
 
     async def find(self, wanted: RowFilter, *, limit: int) -> list[RunRow]:
         if wanted.top_level:
