@@ -3,8 +3,7 @@
 import asyncio
 import time
 from collections.abc import Callable
-
-from ..concurrency.background import wait_at_most
+from contextlib import suppress
 
 # macOS has no CLOCK_BOOTTIME. Its CLOCK_MONOTONIC, unlike `time.monotonic`, advances during suspend.
 _BOOTTIME = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
@@ -33,4 +32,6 @@ class SystemClock:
         await asyncio.sleep(seconds)
 
     async def wait(self, woken: asyncio.Event, seconds: float, *, due_at: float) -> None:
-        await wait_at_most(woken, seconds)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                await woken.wait()
