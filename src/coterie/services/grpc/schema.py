@@ -20,10 +20,9 @@ from google.protobuf.unknown_fields import UnknownFieldSet
 from coterie.errors import InvalidArgument, InvalidConfiguration, TooLarge
 
 from ..http.openapi import MethodSchemas
-from ..http.schemas import Schema
+from ..http.schemas import COMPUTED, NULL, Schema
 from ..spec import MethodSpec, ServiceSpec
 
-_NULL: Schema = {"type": "null"}
 _UNION: Schema = {"anyOf": []}
 
 
@@ -94,7 +93,8 @@ class ProtoSchema:
         """The gRPC methods by path, such as `/shop.Shop/Buy`."""
         self.comments: dict[str, str] = {}
         """The .proto file's comments, keyed by `Service`, `Service.Method`, `Message` or `Message.field`."""
-        self._schemas = MethodSchemas([each for service in services for each in service.methods.values()])
+        methods = [each for service in services for each in service.methods.values()]
+        self._schemas = MethodSchemas(methods, for_protobuf=True)
         self._types: dict[object, _Type] = {}
         self._classes: dict[str, type[Message]] = {}
         self._bytes_left = 0
@@ -117,9 +117,9 @@ class ProtoSchema:
         for method in service.methods.values():
             rpc = described.method.add(name=_camel(method.name), server_streaming=method.streaming)
             stem = described.name + rpc.name
-            result = self._schemas.of(method.returns)
+            result = self._schemas.of_result(method.returns)
             request = self._message(f"{stem}Request", self._schemas.arguments(method), source=method)
-            fields = {} if result == _NULL else _holding(result)
+            fields = {} if result == NULL else _holding(result)
             response = self._message(f"{stem}Response", fields, source=(method, "result"))
             rpc.input_type = self._full_name(request)
             rpc.output_type = self._full_name(response)
@@ -156,6 +156,7 @@ class ProtoSchema:
         by_number: dict[int, tuple[str, _Type]] = {}
         by_name: dict[str, tuple[str, _Type]] = {}
         absent: dict[str, object] = {}
+        computed = _computed_numbers(schema)
 
         def read(message: Message) -> dict[str, object]:
             unknown = UnknownFieldSet(message)
@@ -168,7 +169,8 @@ class ProtoSchema:
             if self._bytes_left < 0:
                 raise TooLarge("as JSON, the request would be larger than max_body_bytes")
             found = absent.copy()
-            for field, value in message.ListFields():
+            given = (each for each in message.ListFields() if each[0].number not in computed)
+            for field, value in given:
                 json_name, kind = by_number[field.number]
                 try:
                     found[json_name] = kind.read(value)
@@ -265,7 +267,7 @@ class ProtoSchema:
     def _without_null(self, schema: Schema) -> tuple[Schema, bool]:
         """Return `schema` with null removed and `$ref` resolved, and whether the schema allowed null."""
         options = schema.get("anyOf", [schema])
-        others = [each for each in options if each != _NULL]
+        others = [each for each in options if each != NULL]
         plain = others[0] if len(others) == 1 else {"anyOf": others}
         nullable = len(others) < len(options)
         if "$ref" in plain:
@@ -280,6 +282,11 @@ class ProtoSchema:
 
     def _full_name(self, kind: _Type) -> str:
         return f".{self.file.package}.{kind.name}"
+
+
+def _computed_numbers(schema: Schema) -> set[int]:
+    """Return the numbers of the fields that a request ignores, so that a client can pass on a result."""
+    return {field_number(name) for name, each in schema.get("properties", {}).items() if COMPUTED in each}
 
 
 def _holding(schema: Schema) -> Schema:

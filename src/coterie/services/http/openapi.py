@@ -1,6 +1,6 @@
 """The services as an OpenAPI 3.1 document."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping, Sequence
 from http import HTTPStatus
 from typing import Any, cast
 
@@ -16,13 +16,13 @@ from coterie.errors import CoterieError
 
 from ..resilience.keys import MAX_KEY
 from ..spec import MethodSpec, ParameterSpec, ServiceSpec
-from .schemas import REF, Schema, Schemas
+from .schemas import Schema, Schemas
 
 _STATUSES: dict[int, str] = {
     400: "The arguments, or a header of the request, are wrong; `errors` says which.",
     409: "The call conflicts with the current state.",
     413: "The body is too large.",
-    415: "The body is not JSON.",
+    415: "The body is not JSON, or is compressed.",
     422: "The idempotency key was used with other arguments.",
     429: "A rate limit was exceeded; `Retry-After` says how long to wait.",
     500: "The service failed with an error that it does not declare.",
@@ -38,7 +38,7 @@ def openapi(
     """Return the OpenAPI document as plain JSON values. `root` is the gateway's mount path."""
     methods = [method for service in services.values() for method in service.methods.values()]
     schemas = MethodSchemas(methods)
-    responses = _error_responses(runtime.app._errors, secured=config.secured)
+    responses = _error_responses(runtime.app._errors, schemas.of_result(Problem), secured=config.secured)
     document: dict[str, Any] = {
         "openapi": "3.1.0",
         "info": {
@@ -109,7 +109,7 @@ def _operation(method: MethodSpec, schemas: MethodSchemas, responses: Mapping[st
 
 
 def _result(method: MethodSpec, schemas: MethodSchemas) -> dict[str, object]:
-    schema = schemas.of(method.returns)
+    schema = schemas.of_result(method.returns)
     if not method.streaming:
         return {"description": "The result.", "content": {"application/json": {"schema": schema}}}
     # OpenAPI 3.1 cannot describe a stream, so the schema of one item is in an extension.
@@ -123,7 +123,7 @@ def _result(method: MethodSpec, schemas: MethodSchemas) -> dict[str, object]:
     }
 
 
-def _error_responses(errors: ErrorRegistry, *, secured: bool) -> dict[str, object]:
+def _error_responses(errors: ErrorRegistry, problem: Schema, *, secured: bool) -> dict[str, object]:
     texts = dict(_STATUSES)
     if secured:
         texts[401] = "The token is missing or wrong."
@@ -134,7 +134,7 @@ def _error_responses(errors: ErrorRegistry, *, secured: bool) -> dict[str, objec
         declared.setdefault(answered, []).append(f"`{name}`: {doc}" if doc else f"`{name}`")
     for status, lines in declared.items():
         texts[status] = "\n\n".join([texts.get(status, _phrase(status)), *lines])
-    content = {"application/problem+json": {"schema": {"$ref": REF.format(name="Problem")}}}
+    content = {"application/problem+json": {"schema": problem}}
     responses: dict[str, object] = {
         str(status): {"description": text, "content": content} for status, text in sorted(texts.items())
     }
@@ -171,14 +171,13 @@ def _parameters(config: GatewayConfig) -> dict[str, object]:
 class MethodSchemas(Schemas):
     """The JSON schemas of the arguments and results of all methods."""
 
-    def __init__(self, methods: Iterable[MethodSpec]) -> None:
-        given: list[object] = []
-        for method in methods:
-            given.extend(each.type for each in method.parameters)
-            given.append(method.returns)
-        super().__init__([Problem, ArgumentFault, *given])
+    def __init__(self, methods: Sequence[MethodSpec], *, for_protobuf: bool = False) -> None:
+        arguments = [each.type for method in methods for each in method.parameters]
+        results = [Problem, ArgumentFault, *(method.returns for method in methods)]
+        super().__init__(arguments, results, for_protobuf=for_protobuf)
         for cls in (Problem, ArgumentFault):  # They leave out what is empty, so no client may expect it.
-            for field in self.components[self.of(cls)["$ref"].rpartition("/")[2]]["properties"].values():
+            name = self.of_result(cls)["$ref"].rpartition("/")[2]
+            for field in self.components[name]["properties"].values():
                 field.pop("default", None)
 
     def arguments(self, method: MethodSpec) -> Schema:
@@ -194,7 +193,7 @@ class MethodSchemas(Schemas):
         return schema
 
     def _parameter(self, parameter: ParameterSpec) -> Schema:
-        schema = self.of(parameter.type)
+        schema = self.of_argument(parameter.type)
         if parameter.required:
             return schema
         try:
