@@ -30,7 +30,7 @@ from coterie._core.tasks.steps import step_here
 from coterie.errors import Conflict, InvalidArgument, InvalidConfiguration, NotFound, Outcome, Unavailable
 
 from ..keys import KeyReader
-from .rpc import ADDRESS, EthereumRpc, Quantity, RpcRefused
+from .rpc import ADDRESS, ChainBlock, EthereumRpc, Quantity, RpcRefused
 
 _log = logging.getLogger("coterie.ethereum")
 
@@ -106,9 +106,34 @@ class _Status(NamedTuple):
 
     mined: Mined | None = None
     is_in_a_block: bool = False
+    """Whether a block that is not final yet has used the nonce."""
     is_taken: bool = False
     """Whether another transaction has used the same nonce in a final block."""
     needs_signing: bool = False
+
+
+class _Rival:
+    """Follows a transaction of somebody else that has used our nonce, until it is final.
+
+    An ordinary server keeps the state of only its last 128 blocks, and a final block may be older. So this
+    remembers a block by which the nonce was used, and waits for that block to become final.
+    """
+
+    def __init__(self, rpc: EthereumRpc) -> None:
+        self._rpc = rpc
+        self._seen_in: ChainBlock | None = None
+
+    def forget(self) -> None:
+        self._seen_in = None
+
+    async def is_final(self, final_height: int) -> bool:
+        """Return whether the rival is in a final block. Call it only while the nonce is used."""
+        block = self._seen_in or await self._rpc.block("latest")
+        self._seen_in = block
+        if block.height > final_height:
+            return False
+        self.forget()
+        return (await self._rpc.block(block.height)).hash == block.hash
 
 
 class Sender:
@@ -200,7 +225,7 @@ class Sender:
         if await self._rpc.number("eth_getBalance", account, "latest") < cost:
             raise Rejected(f"{account} has less than {cost} wei, which the call may cost with its fee")
         run = step_here("send").run.record.path
-        return _Order(call, account, await self._transaction_count(account, "latest"), gas), run
+        return _Order(call, account, await self._transaction_count(account), gas), run
 
     async def _offer(self, earlier: Sequence[_Signed]) -> tuple[int, int]:
         """Return the fee and the tip to offer, in wei per gas, outbidding the `earlier` transactions.
@@ -246,8 +271,9 @@ class Sender:
         self, order: _Order, signed: list[_Signed], blocked: Blockage, *, is_filler: bool
     ) -> _Status:
         polls = 0
+        rival = _Rival(self._rpc)
         can_raise = _raised(signed[-1].fee) <= self._max_fee
-        while (status := await self._poll(order, signed)).mined is None:
+        while (status := await self._poll(order, signed, rival)).mined is None:
             if status.is_taken and is_filler:
                 break
             if status.is_taken:  # A server that lags looks the same, so this only parks the run.
@@ -277,12 +303,10 @@ class Sender:
             await asyncio.sleep(self._poll_s)
         return status
 
-    async def _poll(self, order: _Order, signed: list[_Signed]) -> _Status:
+    async def _poll(self, order: _Order, signed: list[_Signed], rival: _Rival) -> _Status:
         rpc = self._rpc
         final = await self._rpc.final_height()
-        is_used = (
-            await self._transaction_count(order.account, hex(final)) > order.nonce
-        )  # Before the receipts.
+        is_used = await self._transaction_count(order.account) > order.nonce  # Before the receipts.
         for each in reversed(signed):
             receipt = await rpc.request(_MAYBE_RECEIPT, "eth_getTransactionReceipt", each.hash)
             if receipt is not None:
@@ -291,7 +315,11 @@ class Sender:
                     return _Status(is_in_a_block=True)
                 if (await rpc.block(height)).hash == receipt.block_hash:
                     return _Status(Mined(each.hash, height, int(receipt.status, 16) == 1))
-        return _Status(is_taken=is_used)
+        if not is_used:
+            rival.forget()
+            return _Status()
+        is_taken = await rival.is_final(final)
+        return _Status(is_in_a_block=not is_taken, is_taken=is_taken)
 
     async def _broadcast(self, signed: _Signed, *, logs_errors: bool) -> bool:
         """Send a signed transaction. Return False if the account lacks funds, so a higher fee cannot help.
@@ -315,7 +343,7 @@ class Sender:
 
         If no live run holds the first unused nonce, start an empty transaction that fills the gap.
         """
-        nonce = await self._transaction_count(order.account, "latest")
+        nonce = await self._transaction_count(order.account)
         if nonce < order.nonce and not await self._is_held(f"{order.account}/{nonce}"):
             await self._fill.options(id=f"{order.account}-{nonce}").start(order.account, nonce)
         return nonce >= order.nonce
@@ -329,8 +357,8 @@ class Sender:
     async def _release(self, order: _Order) -> None:
         await self._holders.delete(f"{order.account}/{order.nonce}")
 
-    async def _transaction_count(self, account: str, block: str) -> int:
-        return await self._rpc.number("eth_getTransactionCount", account, block)
+    async def _transaction_count(self, account: str) -> int:
+        return await self._rpc.number("eth_getTransactionCount", account, "latest")
 
 
 def _raised(fee: int) -> int:

@@ -7,12 +7,12 @@ from collections.abc import AsyncIterator
 
 import pytest
 from aiohttp import web
-from ethereum_kit import BOB, EMITTER, KEY, Anvil, until
+from ethereum_kit import ACCOUNT, BOB, EMITTER, GWEI, KEY, STRANGER, Anvil, until
 from free_ports import free_ports
 from virtual import deploy
 
 from coterie import App
-from coterie.errors import InvalidConfiguration
+from coterie.errors import InvalidConfiguration, Parked
 from coterie.ledger.ethereum import ChainCall, Rejected
 from coterie.testing import Cluster
 
@@ -31,6 +31,8 @@ class Provider:
         asked = await request.json()
         async with self._anvil.http.post(self._anvil.url, json=asked) as reply:  # Only the answer is lost.
             honest = await reply.json()
+        if asked["method"] == "eth_getTransactionCount" and asked["params"][1] != "latest":
+            return web.json_response({"error": {"message": "historical state is not available"}})
         if not self.mood or (self.mood == "reverts" and asked["method"] != "eth_estimateGas"):
             return web.json_response(honest)
         self.failures += 1
@@ -69,6 +71,34 @@ def assert_discreet(*told: str | BaseException) -> None:
     )
     assert text
     assert not [secret for secret in (PASSWORD, TOKEN, KEY[2:]) if secret in text], text
+
+
+async def test_a_server_needs_no_state_of_the_final_block(anvil: Anvil, provider: Provider) -> None:
+    chain = anvil.chain(app := App("shop"), url=provider.url, max_fee_gwei=3)
+    fees = dict.fromkeys(["maxFeePerGas", "maxPriorityFeePerGas"], hex(50 * GWEI))
+    async with Cluster(app, nodes=1), asyncio.timeout(30):
+        assert (await anvil.mining(chain.send(ChainCall(BOB, 1)))).succeeded
+        run = await chain.send.start(ChainCall(BOB, 1000))
+        await until(anvil.pool)
+        await anvil.ask("eth_sendTransaction", {"from": ACCOUNT, "to": STRANGER, "nonce": "0x1"} | fees)
+        with pytest.raises(Parked, match="the nonce 1"):
+            await anvil.mining(run.result())
+    assert await anvil.balance() == 1
+
+
+async def test_a_rival_that_a_reorganisation_removes_parks_no_run(anvil: Anvil, provider: Provider) -> None:
+    chain = anvil.chain(app := App("shop"), url=provider.url, max_fee_gwei=3)
+    fees = dict.fromkeys(["maxFeePerGas", "maxPriorityFeePerGas"], hex(50 * GWEI))
+    async with Cluster(app, nodes=1), asyncio.timeout(30):
+        run = await chain.send.start(ChainCall(BOB, 1))
+        await until(anvil.pool)
+        await anvil.ask("eth_sendTransaction", {"from": ACCOUNT, "to": STRANGER, "nonce": "0x0"} | fees)
+        await anvil.mine()
+        await asyncio.sleep(0.5)  # The run sees the rival.
+        await anvil.ask("anvil_reorg", 1, [])
+        await anvil.ask("anvil_dropAllTransactions")
+        assert (await anvil.mining(run.result())).succeeded
+    assert await anvil.balance() == 1
 
 
 async def test_outages_only_delay_and_reveal_nothing(
