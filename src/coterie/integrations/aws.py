@@ -2,6 +2,7 @@
 
 import json
 import os
+import sys
 from dataclasses import dataclass
 from datetime import timedelta
 from decimal import Decimal
@@ -21,6 +22,14 @@ _LONGEST_S = 900
 
 
 @dataclass(frozen=True)
+class _Identity:
+    """The caller's identity in Amazon Cognito. Lambda also passes an empty one if there is none."""
+
+    cognito_identity_id: None = None
+    cognito_identity_pool_id: None = None
+
+
+@dataclass(frozen=True)
 class _Context:
     """The context object that Lambda passes to a handler as its second argument."""
 
@@ -32,11 +41,18 @@ class _Context:
     _deadline: float
     function_version: str = "$LATEST"
     log_stream_name: str = "$LATEST"
-    identity: None = None
+    identity: _Identity = _Identity()
     client_context: None = None
+    tenant_id: None = None
 
     def get_remaining_time_in_millis(self) -> int:
         return max(0, int(1000 * (self._deadline - SystemClock().monotonic())))
+
+    def log(self, msg: object) -> None:
+        sys.stdout.write(str(msg))
+
+    def w3c(self) -> dict[str, str]:
+        return {}  # Lambda takes the trace headers from the client context, and there is none.
 
 
 def invoke(handler: str, event: Any, *, timeout_s: float | timedelta = _LONGEST_S) -> Any:

@@ -29,6 +29,8 @@ _PAUSE_S = 30.0
 """The minimum time between key fetches, since any client can send a token with an unknown key id."""
 _TIMEOUT_S = 4.0
 _MAX_BYTES = 1024 * 1024
+_MAX_HEADER_BYTES = 64 * 1024
+"""The size limit of a token's header, which may hold a chain of certificates. joserfc's own is 512."""
 _MAX_CACHED = 10_000
 _MIN_RSA_BITS = 2048
 """The minimum RSA key size of RFC 7518, section 3.3."""
@@ -50,6 +52,7 @@ class Issuer:
         self.config = config
         self._clock = clock
         self._registry = jws.JWSRegistry(algorithms=config.algorithms, strict_check_header=False)
+        self._registry.max_header_length = _MAX_HEADER_BYTES
         self._keys = KeySet([])
         self._fetched = self._next_fetch = -math.inf
         self._fetching = asyncio.Lock()

@@ -96,6 +96,12 @@ async def test_a_weak_or_unreadable_key_is_ignored_and_spoils_no_other() -> None
         assert [(await buy(each)).status_code for each in tokens] == [401, 401]
 
 
+async def test_the_header_of_a_token_may_hold_certificates() -> None:
+    async with trusting() as (provider, _, buy):
+        token = provider.token(header={"x5c": ["MIIC" * 400] * 3})
+        assert (await buy(token)).json() == "user:ada"
+
+
 async def test_claims_become_the_principal() -> None:
     async with trusting(name_claim="email", groups_claim="realm.roles") as (provider, _, buy):
         claims = {
