@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from coterie._core.ports.log import Record, Stored
 from coterie._core.telemetry.tracing import Attributes, Span, carrier_in, child_span, is_tracing, resumed_span
 
-from .events import header, with_header
+from .events import with_header
 
 
 def _attributes(operation: str, topic: str) -> Attributes:
@@ -28,8 +28,9 @@ def producing(operation: str, topic: str) -> Span:
 
 def with_context(span: Span, record: Record) -> Record:
     """Return a record with the trace context of `span`, except for headers that the program has set."""
+    own = {name.lower() for name, text in record.headers if text}
     for name, value in (span.carrier or {}).items():
-        if not header(record, name):
+        if name.lower() not in own:
             record = with_header(record, name, value)
     return record
 

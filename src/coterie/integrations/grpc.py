@@ -79,7 +79,8 @@ async def _call_with_context(
     here = CURRENT.get(None)
     if here is not None:
         metadata = aio.Metadata(*(details.metadata or ()))
-        for name, value in (current_carrier() or {}).items():
+        for spelled, value in (current_carrier() or {}).items():
+            name = spelled.lower()  # gRPC forbids capitals.
             if name not in metadata:
                 metadata.add(name, value)
         left_s = None if here.deadline is None else here.deadline - asyncio.get_running_loop().time()

@@ -35,7 +35,7 @@ from ..ports.context import CURRENT, Call, own_context
 from ..system import SystemClock
 from ..telemetry.log_output import configure
 from ..telemetry.logs import ProcessInputs, add_context
-from ..telemetry.tracing import resumed
+from ..telemetry.tracing import flush_spans, resumed
 from .jobs import (
     DUMP_SIGNAL,
     JOBS,
@@ -148,6 +148,8 @@ def _work(node: socket.socket) -> NoReturn:
         reply = reply_to(JOBS[request.job], request)
         _flush()
         node.sendall(framed(reply))
+    flush_spans()
+    _flush()
     os._exit(0)
 
 

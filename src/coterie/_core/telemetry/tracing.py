@@ -37,16 +37,30 @@ def is_tracing() -> bool:
     return not isinstance(trace.get_tracer_provider(), (trace.ProxyTracerProvider, trace.NoOpTracerProvider))
 
 
+def trace_header_names() -> frozenset[str]:
+    """Return the names of the headers that may hold a trace context, in lower case."""
+    if not is_tracing():
+        return _W3C_HEADERS
+    return _W3C_HEADERS | {name.lower() for name in propagate.get_global_textmap().fields}
+
+
+def flush_spans() -> None:
+    """Export the spans that the application's provider still holds. Blocks while its exporter does."""
+    if is_tracing():
+        # Only the providers of the SDK have this method. It is not part of the API.
+        getattr(trace.get_tracer_provider(), "force_flush", lambda: None)()
+
+
 def carrier_in(headers: Iterable[tuple[str, str]]) -> Carrier | None:
     """Return the trace context in the headers of a request or an event, or None if they have none.
 
-    The headers are untrusted, so those that are oversized or not printable ASCII are left out.
+    Names match in any case. The headers are untrusted, so those that are oversized or not printable ASCII are
+    left out.
     """
-    names = _W3C_HEADERS
-    if is_tracing():
-        names |= {name.lower() for name in propagate.get_global_textmap().fields}
+    names = trace_header_names()
     found: dict[str, str] = {}
-    for name, value in headers:
+    for spelled, value in headers:
+        name = spelled.lower()
         if name in names:
             found[name] = f"{found[name]},{value}" if name in found else value
     return {
@@ -188,7 +202,10 @@ class _RecordedSpan(Span):
 
 def _extracted(carrier: Carrier | None) -> Context:
     """Return the context that a carrier describes, inheriting nothing from the current context."""
-    return propagate.extract(trace_in(carrier) or {}, context.Context())
+    # A propagator asks for each header in its own spelling, such as `X-Amzn-Trace-Id`.
+    spellings = {name.lower(): name for name in propagate.get_global_textmap().fields}
+    headers = {spellings.get(name.lower(), name): value for name, value in (trace_in(carrier) or {}).items()}
+    return propagate.extract(headers, context.Context())
 
 
 @contextmanager

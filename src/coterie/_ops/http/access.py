@@ -7,31 +7,29 @@ from urllib.parse import urlsplit
 from coterie._core.errors import PermissionDenied
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.telemetry.audit import AuditLogger
+from coterie._core.telemetry.tracing import trace_header_names
 
 from .config import LOOPBACK_HOSTS, GatewayConfig
 from .exchange import OWN_SERVER, Exchange
 from .guard import RequestGuard
-from .problems import HttpError
+from .problems import HttpError, ResponseHeaders
 from .request import Headers
 
 OPEN_PATHS = frozenset({"/healthz", "/readyz"})
 """The paths that need no token. Health probes send none, and the responses contain no secrets."""
-_PREFLIGHT = [
-    (
-        b"access-control-allow-headers",
-        (
-            b"authorization, content-type, coterie-timeout, idempotency-key, "
-            b"traceparent, tracestate, baggage, x-request-id"
-        ),
-    ),
-    (b"access-control-max-age", b"600"),
-]
+_ALLOWED = ("authorization", "content-type", "coterie-timeout", "idempotency-key", "x-request-id")
+"""The headers that the pages of other origins may send, besides the trace context."""
 _EXPOSED = [
     (
         b"access-control-expose-headers",
         b"retry-after, www-authenticate, x-request-id, server-timing",
     )
 ]
+
+
+def _preflight_headers() -> ResponseHeaders:
+    allowed = ", ".join((*_ALLOWED, *sorted(trace_header_names())))
+    return [(b"access-control-allow-headers", allowed.encode()), (b"access-control-max-age", b"600")]
 
 
 class Access:
@@ -131,7 +129,7 @@ class Access:
             return False
         preflight = exchange.method == "OPTIONS" and b"access-control-request-method" in exchange.headers
         exchange.extra.append((b"access-control-allow-origin", exchange.headers[b"origin"]))
-        exchange.extra += _PREFLIGHT if preflight else _EXPOSED
+        exchange.extra += _preflight_headers() if preflight else _EXPOSED
         return preflight
 
     def _check_host(self, headers: Headers) -> None:

@@ -8,6 +8,7 @@ from urllib.parse import quote
 import msgspec
 from grpc import StatusCode
 
+from coterie._core.telemetry.tracing import trace_header_names
 from coterie._ops.http.exchange import PEER
 from coterie._ops.http.problems import HttpError, Problem, ResponseHeaders, coterie_problem, internal_problem
 from coterie._ops.http.request import AsgiMessage, Disconnected
@@ -31,8 +32,8 @@ _CODES = {
     503: StatusCode.UNAVAILABLE,  # Meshes retry this code. The gateway uses 503 only for `not_applied`.
     504: StatusCode.DEADLINE_EXCEEDED,
 }
-_HEADERS = {b"authorization", b"idempotency-key", b"traceparent", b"tracestate", b"baggage", b"x-request-id"}
-"""The gRPC metadata keys that are forwarded to the gateway as HTTP headers."""
+_HEADERS = {b"authorization", b"idempotency-key", b"x-request-id"}
+"""The gRPC metadata keys that are forwarded to the gateway as HTTP headers, besides the trace context."""
 _TRAILERS = {b"retry-after", b"x-request-id"}
 _TIMEOUT = re.compile(rb"([0-9]{1,8})([HMSmun])")
 _UNITS_S = {b"H": 3600, b"M": 60, b"S": 1, b"m": 1e-3, b"u": 1e-6, b"n": 1e-9}
@@ -77,7 +78,8 @@ class GrpcCall:
 
     async def request(self, method: str, path: str, *more: tuple[bytes, bytes]) -> int:
         """Send the gateway a request with the caller's credentials, and return the status of its answer."""
-        headers = [each for each in self.stream.headers if each[0] in _HEADERS]
+        forwarded = _HEADERS | {name.encode() for name in trace_header_names()}
+        headers = [each for each in self.stream.headers if each[0] in forwarded]
         # The gateway's Host check guards against browsers, which cannot speak gRPC, so pass a trusted host.
         headers += [(b"host", (self._shared.config.trusted_hosts or ["localhost"])[0].encode()), *more]
         scope = {"type": "http", "method": method, "path": path, "query_string": b"", "headers": headers}

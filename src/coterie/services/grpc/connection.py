@@ -5,6 +5,7 @@ Source: "gRPC over HTTP2", in the documents of gRPC.
 
 import asyncio
 import math
+import zlib
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from functools import partial
@@ -21,7 +22,13 @@ from coterie.errors import DeadlineExceeded, TooLarge
 
 from .frames import Frames, is_graceful_goaway
 
-_HEAD = [(b":status", b"200"), (b"content-type", b"application/grpc")]
+_HEAD = [
+    (b":status", b"200"),
+    (b"content-type", b"application/grpc"),
+    (b"grpc-accept-encoding", b"identity,deflate,gzip"),
+]
+_ZLIB_FORMATS = {b"deflate": zlib.MAX_WBITS, b"gzip": 16 + zlib.MAX_WBITS}
+"""zlib's `wbits` for each value of the header `grpc-encoding`."""
 _PREFIX_BYTES = 5
 _WINDOW_BYTES = 1024 * 1024
 """The increase of each connection's HTTP/2 flow-control window. Each call's own window is 64 KiB."""
@@ -57,13 +64,14 @@ class GrpcStream:
             return None
         size = int.from_bytes(prefix[1:])
         most = self.connection.shared.config.max_body_bytes
-        if prefix[0]:  # A compressed request could be a decompression bomb.
-            raise HttpError(501, "compressed gRPC requests are not supported", hint="turn compression off")
         if size > most:
             raise TooLarge(f"the request has {size} bytes; the limit is {most}")
         message = await self._take(size)
-        if message is not None:  # Otherwise long calls would use up the window of their connection.
-            self.acknowledge()
+        if message is None:
+            return None
+        self.acknowledge()  # Otherwise long calls would use up the window of their connection.
+        if prefix[0]:
+            return _decompressed(message, dict(self.headers).get(b"grpc-encoding", b""), most)
         return message
 
     async def write(self, message: bytes) -> None:
@@ -117,6 +125,21 @@ class GrpcStream:
         taken = bytes(self.arrived[:size])
         del self.arrived[:size]
         return taken
+
+
+def _decompressed(message: bytes, encoding: bytes, max_bytes: int) -> bytes:
+    """Decompress a message, and stop as soon as it exceeds `max_bytes`. Raises `TooLarge` or `HttpError`."""
+    name = encoding.decode("latin-1")
+    if encoding not in _ZLIB_FORMATS:
+        raise HttpError(501, f"grpc-encoding must be gzip or deflate, got {name!r:.40}")
+    decompressor = zlib.decompressobj(_ZLIB_FORMATS[encoding])
+    with suppress(zlib.error):
+        plain = decompressor.decompress(message, max_bytes + 1)
+        if len(plain) > max_bytes:
+            raise TooLarge(f"the decompressed request has more than {max_bytes} bytes, which is the limit")
+        if decompressor.eof and not decompressor.unused_data:
+            return plain
+    raise HttpError(400, f"the request is not valid {name}")
 
 
 class GrpcConnection(AcceptedClient):

@@ -38,7 +38,19 @@ def arguments(method: MethodSpec, headers: Headers, body: bytes) -> Any:
     except _RefusedJson as error:
         raise _bad_body(str(error)) from None
     except ValueError as error:
+        _check_content_encoding(headers)  # Only now, as a middleware may decompress and leave the header.
         raise _bad_body(f"the body is not valid JSON: {error}") from None
+
+
+def _check_content_encoding(headers: Headers) -> None:
+    encoding = headers.get(b"content-encoding", b"").decode("latin-1")
+    if encoding.lower() not in {"", "identity"}:
+        raise HttpError(
+            415,
+            f"the body must not be compressed, got the Content-Encoding {encoding!r:.40}",
+            hint="send plain JSON",
+            headers=[(b"accept-encoding", b"identity")],
+        )
 
 
 def _fields_with_defaults(headers: Headers) -> list[str]:

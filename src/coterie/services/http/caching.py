@@ -22,7 +22,7 @@ READS = frozenset({"GET", "HEAD"})
 _PERSONAL = (b"authorization", b"cookie", b"baggage")
 """The request headers that make a response private, because the result may depend on them."""
 _PER_REQUEST = frozenset({b"x-request-id", b"server-timing"})
-_NUMBER_OR_BOOL = re.compile(r"true|false|-?(0|[1-9][0-9]*)(\.[0-9]+)?([eE][-+]?[0-9]+)?")
+_NUMBER_OR_BOOL = re.compile(r"[Tt]rue|[Ff]alse|-?(0|[1-9][0-9]*)(\.[0-9]+)?([eE][-+]?[0-9]+)?")
 _MAX_KEY = 200
 
 
@@ -90,7 +90,7 @@ def _as_json(text: str, expected: Any) -> bytes:
         try:
             msgspec.convert(text, expected)
         except msgspec.ValidationError:
-            return text.encode()
+            return text.lower().encode()
     return msgspec.json.encode(text)
 
 

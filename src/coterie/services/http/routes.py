@@ -1,6 +1,7 @@
 """The routes of services: `/Service/method`, the index at `/`, and `/openapi.json`."""
 
 import logging
+from codecs import BOM_UTF8
 from collections.abc import Awaitable, Callable
 from functools import partial
 
@@ -158,6 +159,7 @@ class ServiceRoutes:
         if exchange.method in READS:
             headers = dict(JSON)
             body = query_as_json(exchange, method, body)
+        body = body.removeprefix(BOM_UTF8)
         try:
             return arguments(method, headers, body)
         except BadArguments:

@@ -68,7 +68,7 @@ async def test_standard_types_and_pydantic_models_go_both_ways(client: httpx.Asy
         ("buy", b'{"order": ', ("", "#", "")),
         ("everything", b'{"when": NaN}', ("", "#", "")),
         ("everything", b'{"anything": "\xff"}', ("", "#", "")),
-        ("everything", b"\xef\xbb\xbf{}", ("", "#", "")),
+        ("everything", b"\xef\xbb\xbf\xef\xbb\xbf{}", ("", "#", "")),
         ("count", b'{"to": 1, "to": 2}', ("", "#", "")),
         ("count", b'{"to": 1} x', ("", "#", "")),
     ],

@@ -91,6 +91,9 @@ async def test_bad_calls_are_refused_without_a_word_in_the_log(
             (LARGE, [BEARER, ("grpc-timeout", "zz")], EMPTY, 3),
             (LARGE, [BEARER, ("content-type", "text/plain")], EMPTY, 12),
             (LARGE, [BEARER], b"\1" + bytes(4), 12),  # Compressed.
+            (LARGE, [BEARER, ("grpc-encoding", "snappy")], b"\1" + bytes(4), 12),
+            (LARGE, [BEARER, ("grpc-encoding", "gzip")], b"\1\0\0\0\3abc", 3),
+            (LARGE, [BEARER, ("grpc-encoding", "gzip")], b"\1\0\0\0\2\x1f\x8b", 3),  # Half of a gzip.
             (LARGE, [BEARER], b"\0\xff\xff\xff\xff", 8),
             (LARGE, [BEARER], b"\0\0\0\0\5", 3),  # Cut off.
         ]:

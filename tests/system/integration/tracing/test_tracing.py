@@ -256,6 +256,13 @@ def test_a_worker_process_continues_the_trace_of_each_task() -> None:
 
 
 @pytest.mark.nightly
+def test_a_worker_process_exports_its_last_spans_unless_the_exporter_hangs() -> None:
+    program = Path(__file__).with_name("batching_worker.py")
+    printed = subprocess.check_output([sys.executable, program], text=True, timeout=60)
+    assert {"replaced", "last"} <= set(printed.splitlines())
+
+
+@pytest.mark.nightly
 def test_a_program_without_a_provider_does_not_import_opentelemetry() -> None:
     program = """
 import sys
