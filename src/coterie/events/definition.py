@@ -2,9 +2,12 @@
 
 import inspect
 from collections.abc import Callable, Mapping
-from typing import TypeForm, cast
+from typing import TypeForm, Union, cast, get_args, get_origin
 from urllib.parse import urlsplit
 
+from msgspec.inspect import AnyType
+
+from coterie._core.codec.descriptions import parts
 from coterie._core.codec.payloads import PLAIN_PAYLOADS, PayloadHook, UndecodablePayload
 from coterie._core.codec.values import Codec, codec_for, type_name
 from coterie._core.kernel.declarations import checked_name
@@ -13,8 +16,10 @@ from coterie._core.ranges import Range
 from coterie.engines.api.external import TOMBSTONE
 from coterie.errors import CoterieError, InvalidArgument, InvalidConfiguration, Outcome, Unavailable
 
-from .events import WITHOUT_REGISTRY
-from .formats.base import Format, Json, MessagePack, TypedFormat, when_ready
+from .events import LOCAL_SCHEMA, WITHOUT_REGISTRY
+from .formats.avro import Avro
+from .formats.base import CloudEvents, Format, Json, MessagePack, TypedFormat, when_ready
+from .formats.protobuf import Protobuf
 
 _MAX_PARTITIONS = 1024
 _DEAD = "-dead"
@@ -75,6 +80,14 @@ class TopicDefinition[E]:
         """Whether readers skip the events whose type the format does not list."""
         self._has_keys: bool = key is not None or bool(at)
         self._native = type(self.format) is MessagePack and not at
+        has_any = any(isinstance(part, AnyType) for part in parts(self._codec.info))
+        self._is_simple: bool = self._native and not self._codec.has_objects and not has_any
+        """Whether validation alone shows that an event is read back equal."""
+        self._reads_back: bool = type(self.format) in {Avro, CloudEvents, Json, MessagePack, Protobuf}
+        """Whether the format validates an event, by reading what it has written. A subclass may not."""
+        members = get_args(tp) if get_origin(tp) is Union else (tp,)
+        self._classes: set[type] = {each for each in members if isinstance(each, type)}
+        """The classes whose instances need no conversion to the topic's type."""
         self.key: Callable[[E], str] | None = key
         self._holds_dead_letters: bool = holds_dead_letters
 
@@ -127,13 +140,18 @@ class TopicDefinition[E]:
                 raise InvalidArgument("the event is a tombstone, which has no value", hint=hint) from None
         if WITHOUT_REGISTRY in record.headers:
             return self._codec.decode(record.value)
-        return self.format.decode(self._codec, record.value, dict(record.headers))
+        return self._format_of(record).decode(self._codec, record.value, dict(record.headers))
+
+    def _format_of(self, record: Record) -> Format:
+        if LOCAL_SCHEMA in record.headers:
+            return self.format._local or self.format
+        return self.format
 
     def _unlisted_type(self, record: Record) -> str:
         """Return the name of a record's type if readers skip it, or else "". May raise `SchemaPending`."""
         if not self._skips_types or WITHOUT_REGISTRY in record.headers:
             return ""
-        typed = cast("TypedFormat", self.format)
+        typed = cast("TypedFormat", self._format_of(record))
         try:
             name = typed.type_of(record.value, dict(record.headers))
         except InvalidArgument, InvalidConfiguration:  # Decoding fails too, and makes it a dead letter.

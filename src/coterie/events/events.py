@@ -34,11 +34,15 @@ PARTITION = "coterie-partition"
 """The header of a replayed dead letter that must return to the partition that has its journal."""
 OFFSET = "coterie-offset"
 """The header with the original offset of an external topic's event that is replayed from the Store."""
+BODY = "coterie-body"
+"""The header with the digest of a value that is kept in the Store: see `storage/bodies.py`."""
 FED = "coterie-fed"
 """The header of an event that a test has added in the role of another program."""
 WITHOUT_REGISTRY = ("coterie-format", "msgpack")
 """The header of an event that a test has encoded as MessagePack, because its format needs a registry."""
-_HIDDEN = RESERVED | {TOMBSTONE[0], WITHOUT_REGISTRY[0], FED, OFFSET, PARTITION, TIME}
+LOCAL_SCHEMA = (WITHOUT_REGISTRY[0], "local")
+"""The header of an event that a test has encoded in its format, with a schema id that no registry has."""
+_HIDDEN = RESERVED | {TOMBSTONE[0], WITHOUT_REGISTRY[0], BODY, FED, OFFSET, PARTITION, TIME}
 _LAST_TIME = datetime(9999, 1, 1, tzinfo=UTC).timestamp()
 """The upper bound for event times. Kafka producers can set timestamps that `datetime` cannot hold."""
 
@@ -119,6 +123,17 @@ read_outgoing: Callable[[bytes], Record] = record_decoder(Record, "an event in t
 def with_header(record: Record, name: str, text: str) -> Record:
     """Return a record with one more header."""
     return Record(record.value, record.key, (*record.headers, (name, text)))
+
+
+def without_body(record: Record) -> Record:
+    """Return a record without its value, if that is kept in the Store.
+
+    It then claims to hold MessagePack. So a reader that does not know `BODY` makes it a dead letter, even in
+    a format for which an empty value is valid.
+    """
+    if not record.value or not header(record, BODY):
+        return record
+    return Record(b"", record.key, (WITHOUT_REGISTRY, *record.headers))
 
 
 def header(record: Record, name: str) -> str:

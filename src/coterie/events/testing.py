@@ -24,7 +24,7 @@ async def feed[E](
         )
     _check_no_broker(topic)
     if not isinstance(event, bytes):
-        record = topic._outgoing(event, key, headers)
+        record = topic._outgoing(event, key, headers, is_fed=True)
     elif topic.format.uses_registry:
         raise InvalidArgument(
             f"cannot decode raw bytes for {topic!r} without its schema registry",

@@ -51,8 +51,9 @@ from coterie.errors import InvalidArgument, InvalidConfiguration
 from . import sync_types
 from .consuming.progress import Order
 from .definition import TopicDefinition
-from .events import APPLICATION_ID, ID, WITHOUT_REGISTRY, Event, checked_id, encode, escaped
+from .events import APPLICATION_ID, ID, LOCAL_SCHEMA, WITHOUT_REGISTRY, Event, checked_id, encode, escaped
 from .formats.base import SchemaPending, when_ready
+from .formats.round_trips import IS_COMMITTED
 from .publishing.outbox import event_delay
 from .publishing.publisher import EventId, Publisher
 from .storage.positions import Start, checked_start
@@ -245,20 +246,21 @@ class BaseTopic[E](TopicDefinition[E]):
         self._binding().operations.authorize("publish", self._permission_name, record.key)
         return record
 
-    def _outgoing(self, event: E, key: str | bytes | None = None, headers: GivenHeaders = ()) -> Record:
+    def _outgoing(
+        self, event: E, key: str | bytes | None = None, headers: GivenHeaders = (), *, is_fed: bool = False
+    ) -> Record:
         """Encode an event as a Log record; raise `InvalidArgument` if it is not of the topic's type."""
         try:
             own: Mapping[str, str] = {}
-            if self._native:
+            if self._is_simple:
                 value = self._codec.encode_valid(event)
             else:
-                checked = self._codec.validate(event)
+                checked = self._checked(event)
                 if checked is None and self.at:
                     value = b""
                     own = dict([TOMBSTONE])
                 elif self._avoids_registry():
-                    value = self._codec.encode(checked)
-                    own = dict([WITHOUT_REGISTRY])
+                    value, own = self._without_registry(checked, is_fed=is_fed)
                 else:
                     value, own = self.format.encode(self._codec, checked)
         # This is also a `ValueError`, but it does not mean that the event is invalid.
@@ -271,6 +273,30 @@ class BaseTopic[E](TopicDefinition[E]):
         if headers:
             return Record(value, key, merged_headers(own, headers, is_external=bool(self.at)))
         return Record(value, key, (*own.items(),))
+
+    def _without_registry(self, event: E, *, is_fed: bool) -> tuple[bytes, Mapping[str, str]]:
+        """Encode an event in a test: in the topic's format if its schema is known, or else as MessagePack."""
+        if self.format._local is not None:
+            try:
+                value, own = self.format._local.encode(self._codec, event)
+                return value, dict([*own.items(), LOCAL_SCHEMA])
+            except InvalidArgument, InvalidConfiguration:
+                if not is_fed:  # A type that the app only reads need not be able to write the schema.
+                    raise
+        return self._codec.encode_valid(event), dict([WITHOUT_REGISTRY])
+
+    def _check_format(self, event: E) -> None:
+        """Raise now what the format would raise later, unless that takes a registry or a custom format."""
+        offline = self.format._local if self.format.uses_registry else self.format
+        if self._is_simple or not self._reads_back or offline is None or (event is None and self.at):
+            return
+        offline.encode(self._codec, self._checked(event))
+
+    def _checked(self, event: E) -> E:
+        """Return an event as the topic's type. Validation is left to the format where that can do it."""
+        if self._reads_back and type(event) in self._classes:
+            return event
+        return self._codec.validate(event)
 
     def _avoids_registry(self) -> bool:
         """Return whether the format needs a registry, and the caller is in a test that may not use one."""
@@ -450,7 +476,7 @@ class TopicDestination(Destination):
         stored = _read_row(payload)
         [(id_, row)] = stored.items() if isinstance(stored, dict) else [("", stored)]
         value = self._topic._codec.decode(row.value)
-        return _StagedEvent(self._topic, value, row.after_s, row.key, row.headers, id_)
+        return _StagedEvent(self._topic, value, row.after_s, row.key, row.headers, id_, is_committed=True)
 
 
 class _StagedEvent(msgspec.Struct, frozen=True):
@@ -462,10 +488,13 @@ class _StagedEvent(msgspec.Struct, frozen=True):
     key: str | bytes | None
     headers: GivenHeaders
     id: str = ""
+    is_committed: bool = False
+    """Whether the event comes from the outbox table of a SQL database."""
 
     def stage(self, draft: Draft) -> None:
         topic = self.topic
-        write = topic._staged(self.value, self.after_s, self.key, self.headers, self.id).write
+        with IS_COMMITTED.set(self.is_committed):
+            write = topic._staged(self.value, self.after_s, self.key, self.headers, self.id).write
         once = topic._identified(self.id, self.value, self.key) if self.id else None
         publisher = topic._binding().sender
 
@@ -480,6 +509,7 @@ class _StagedEvent(msgspec.Struct, frozen=True):
         topic = self.topic
         try:
             value = topic._codec.encode_valid(self.value)
+            topic._check_format(self.value)
         except UNENCODABLE as error:
             raise InvalidArgument(f"an event of the topic {topic.name!r}: {error}") from error
         key = topic._key_for(self.value, self.key, len(topic._payload_hook.encode(value)))

@@ -2,35 +2,73 @@
 
 import json
 from collections.abc import Mapping
-from datetime import date, datetime, time
-from decimal import Decimal
+from contextlib import suppress
 from io import BytesIO
-from typing import Any, NamedTuple
+from typing import Any
 
 import msgspec
 lazy from confluent_kafka.schema_registry import SchemaRegistryClient
 
 from coterie._core.codec.defaults import with_explicit_defaults
-from coterie._core.codec.values import Codec, encode_hook
+from coterie._core.codec.values import Codec, encode_hook, type_name
 from coterie.errors import InvalidArgument, InvalidConfiguration
 
+from .avro_fields import NATIVE, Branches, Convert, check_schema, reader, writer
 from .base import Headers
 from .event_types import TypeNames
 from .registry import Schema, prefix_of, split_prefix
-from .schemas import SchemaFormat, check_kind, converted, import_extra
+from .round_trips import check_read_back
+from .schemas import SchemaFormat, check_kind, converter, import_extra
+from .shapes import Shape
 
-_AVRO_TYPES = (bytes, bytearray, date, datetime, Decimal, time)
-"""The types that fastavro converts by itself, according to the schema's logical types."""
 
+class _Schema:
+    """A parsed schema, with its conversions for each type.
 
-class _Schema(NamedTuple):
-    """A parsed schema."""
+    `wrapper` is a record whose only field, `event`, has the schema. It is encoded alike, and can carry
+    references.
+    """
 
-    wrapper: object
-    """A record whose only field, `event`, has the schema. It is encoded alike, and can carry references."""
-    names: list[str]
-    """The full name of the type or, for a union, of each branch."""
-    is_union: bool
+    def __init__(self, wrapper: dict[str, Any]) -> None:
+        self.wrapper = wrapper
+        parsed = wrapper["fields"][0]["type"]
+        self.is_union = isinstance(parsed, list)
+        self._branches = parsed if self.is_union else [parsed]
+        self.names = [_name_of(each) for each in self._branches]
+        """The full name of the type or, for a union, of each branch."""
+        self._readers: dict[tuple[Codec[Any], str], Convert] = {}
+        self._writers: dict[tuple[Codec[Any], str], tuple[object, Convert | None]] = {}
+
+    def branches(self, name: str) -> Branches:
+        """Return the branch of this name, or all branches if there is none."""
+        chosen = [each for each in self._branches if _name_of(each) == name]
+        return Branches(chosen or self._branches, self.wrapper["__named_schemas"])
+
+    def reader(self, codec: Codec[Any], name: str) -> Convert:
+        """Return the function that turns what fastavro has read into an event."""
+        found = self._readers.get((codec, name))
+        if found is None:
+            prepare = reader(Shape([codec.info]), self.branches(name))
+            convert = converter(codec)
+            found = convert if prepare is None else lambda plain: convert(prepare(plain))
+            self._readers[codec, name] = found
+        return found
+
+    def writer(self, codec: Codec[Any], name: str) -> tuple[object, Convert | None]:
+        """Return the wrapper that writes the type `name`, and the function that prepares its plain data.
+
+        In a union, the wrapper writes the index of the branch from the default of a field before `event`.
+        """
+        found = self._writers.get((codec, name))
+        if found is None:
+            wrapper = self.wrapper
+            if name and self.is_union:
+                index = self.names.index(name)
+                branch = {"name": "branch", "type": "long", "default": index}
+                wrapper = wrapper | {"fields": [branch, {"name": "event", "type": self._branches[index]}]}
+            found = wrapper, writer(Shape([codec.info]), self.branches(name))
+            self._writers[codec, name] = found
+        return found
 
 
 class Avro(SchemaFormat):
@@ -48,7 +86,8 @@ class Avro(SchemaFormat):
             The default is the name in `schema`. Without either, any record whose fields fit is accepted.
         subject: By default the name of the topic on its broker, followed by `-value`. If each type has its
             own subject, write `{type}` for its name, as in `orders-{type}`.
-        schema: An Avro schema, as a JSON string or already parsed.
+        schema: An Avro schema, as a JSON string or already parsed. It is also the reader's schema for an
+            event that does not fit the topic's type, so its defaults and aliases apply.
     """
 
     def __init__(
@@ -63,40 +102,75 @@ class Avro(SchemaFormat):
         import_extra("confluent_kafka.schema_registry", "avro")
         self._schema = schema if isinstance(schema, str) else json.dumps(dict(schema))
         super().__init__(registry, type, subject)
+        self._own: _Schema | None = None
         if schema:
             try:
-                own = self._parse(Schema(self._schema), {})
+                self._own = self._parse(Schema(self._schema), {})
             except InvalidArgument as error:
                 raise InvalidConfiguration(error.message) from error
-            if not type and not own.is_union:
-                self._declared = own.names[0]
+            if not type and not self._own.is_union:
+                self._declared = self._own.names[0]
+
+    def _match_types(self) -> None:
+        for name, codec in self._types.codecs.items():
+            if self._own is not None and (not name or name in self._own.names):
+                check_schema(Shape([codec.info]), self._own.branches(name), type_name(codec.type), set())
+
+    def _knows_schema(self) -> bool:
+        return self._own is not None
 
     def encode[E](self, codec: Codec[E], event: E) -> tuple[bytes, Headers]:
         """Return the id of the schema, followed by `event` in Avro."""
         name = self._types.name_of(event)
         prefix, schema = self._writer(name)
+        codec = self._types.codec_of(name)
+        wrapper, prepare = schema.writer(codec, name)
+        whole = with_explicit_defaults(event) if codec._may_omit else event
+        plain = msgspec.to_builtins(whole, builtin_types=NATIVE, str_keys=True, enc_hook=encode_hook)
         out = BytesIO()
-        plain = msgspec.to_builtins(
-            with_explicit_defaults(event), builtin_types=_AVRO_TYPES, str_keys=True, enc_hook=encode_hook
-        )
-        wrapped = {"event": (name, plain) if name and schema.is_union else plain}
         try:
-            self._avro.validate(wrapped, schema.wrapper)  # The writer would truncate a float to an int.
-            self._avro.schemaless_writer(out, schema.wrapper, wrapped, strict_allow_default=True)
+            wrapped = {"event": plain if prepare is None else prepare(plain)}
+            self._write(out, wrapper, wrapped)
         except Exception as error:  # fastavro raises errors of many kinds.
             raise InvalidArgument(f"the event does not match the schema {self.subject!r}: {error}") from error
-        return prefix + out.getvalue(), {}
+        body = out.getvalue()
+        check_read_back(codec, event, schema.reader(codec, name)(self._read(body, wrapper)["event"]))
+        return prefix + body, {}
+
+    def _write(self, out: BytesIO, wrapper: object, wrapped: object) -> None:
+        try:
+            self._avro.schemaless_writer(
+                out, wrapper, wrapped, strict_allow_default=True, disable_tuple_notation=True
+            )
+        except Exception:
+            self._avro.validate(wrapped, wrapper, disable_tuple_notation=True)  # Its error names the field.
+            raise
 
     def decode[E](self, codec: Codec[E], value: bytes, headers: Headers) -> E:
         """Decode an event with the Avro schema that it was written with, after checking its type."""
-        if self._declared:
-            codec = self._types.codec_of(self.type_of(value, headers))
         schema, body = self._split(value, headers)
-        return converted(codec, self._read(body, schema.wrapper)["event"])
+        name = ""
+        if self._declared:
+            name = self._name_in(schema, body)
+            codec = self._types.codec_of(name)
+        plain = self._read(body, schema.wrapper)["event"]
+        event: E
+        try:
+            event = schema.reader(codec, name)(plain)
+        except InvalidArgument:
+            if self._own is not None:
+                with suppress(InvalidArgument):
+                    resolved = self._read(body, schema.wrapper, self._own.wrapper)["event"]
+                    event = self._own.reader(codec, name)(resolved)
+                    return event
+            raise
+        return event
 
     def type_of(self, value: bytes, headers: Headers) -> str:
         """Return the full name of the event's record."""
-        schema, body = self._split(value, headers)
+        return self._name_in(*self._split(value, headers))
+
+    def _name_in(self, schema: _Schema, body: bytes) -> str:
         branch: int = self._read(body, "long") if schema.is_union else 0
         if branch not in range(len(schema.names)):
             raise InvalidArgument(f"the event is not valid Avro: its union has no branch {branch}")
@@ -112,9 +186,9 @@ class Avro(SchemaFormat):
         id_, body = split_prefix(value, headers)
         return self._registry.cached(id_, lambda: self._parse(self._registry.schema(id_), {})), body
 
-    def _read(self, body: bytes, schema: object) -> Any:
+    def _read(self, body: bytes, schema: object, reader_schema: object = None) -> Any:
         try:
-            return self._avro.schemaless_reader(BytesIO(body), schema)
+            return self._avro.schemaless_reader(BytesIO(body), schema, reader_schema)
         except Exception as error:
             raise InvalidArgument(f"the event is not valid Avro: {error!r}") from error
 
@@ -144,10 +218,7 @@ class Avro(SchemaFormat):
             wrapper = self._avro.parse_schema({"type": "record", "name": "_", "fields": [field]}, named)
         except Exception as error:
             raise InvalidArgument(f"the Avro schema is invalid: {error!r}") from error
-        parsed = wrapper["fields"][0]["type"]
-        if isinstance(parsed, list):
-            return _Schema(wrapper, [_name_of(branch) for branch in parsed], is_union=True)
-        return _Schema(wrapper, [_name_of(parsed)], is_union=False)
+        return _Schema(wrapper)
 
 
 def _name_of(schema: str | Mapping[str, str]) -> str:

@@ -6,7 +6,6 @@ import string
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future
-from contextlib import suppress
 from typing import Any, Self
 from urllib.parse import quote, unquote
 
@@ -18,6 +17,8 @@ from coterie._core.ports.log import Record
 from coterie.errors import InvalidArgument, InvalidConfiguration, Outcome, Unavailable
 
 from .event_types import EventTypes, TypeNames
+from .round_trips import check_read_back
+from .shapes import SCALARS, Shape
 
 Headers = Mapping[str, str]
 
@@ -52,6 +53,8 @@ class Format(ABC):
     """The header in which every event must carry a unique id, if the format requires one."""
     uses_registry: bool = False
     """Whether the format needs a server, such as a schema registry. Tests then use MessagePack instead."""
+    _local: Format | None = None
+    """The same format without its registry, if it knows its schema. Tests prefer it to MessagePack."""
 
     @abstractmethod
     def encode[E](self, codec: Codec[E], event: E) -> tuple[bytes, Headers]:
@@ -103,7 +106,9 @@ class MessagePack(Format):
 
     def encode[E](self, codec: Codec[E], event: E) -> tuple[bytes, Headers]:
         """Return `event` as MessagePack."""
-        return codec.encode(event), {}
+        encoded = codec.encode(event)
+        check_read_back(codec, event, codec.decode(encoded))
+        return encoded, {}
 
     def decode[E](self, codec: Codec[E], value: bytes, headers: Headers) -> E:
         """Decode an event from MessagePack."""
@@ -118,16 +123,33 @@ class Json(Format):
 
     content_type = "application/json"
 
+    def bind(self, codec: Codec[Any], name: str) -> Self:
+        """Raise `InvalidConfiguration` if the type has a dict whose keys JSON cannot hold."""
+        _check_keys(Shape([codec.info]), type_name(codec.type), set())
+        return self
+
     def encode[E](self, codec: Codec[E], event: E) -> tuple[bytes, Headers]:
         """Return `event` as JSON."""
         encoded = codec.encode_json(event)
-        codec._screen.json(encoded)  # Reject now any JSON that the topic's readers would reject.
+        check_read_back(codec, event, codec.decode_json(encoded, strict=False))
         return encoded, {_CONTENT_TYPE: self.content_type}
 
     def decode[E](self, codec: Codec[E], value: bytes, headers: Headers) -> E:
         """Decode an event from JSON."""
         start = _PREFIX_BYTES.get(value[:1], 0)
         return codec.decode_json(value[start:], strict=False)
+
+
+def _check_keys(shape: Shape, path: str, seen: set[Shape]) -> None:
+    if shape in seen or not shape.is_checkable():
+        return
+    seen.add(shape)
+    if shape.keys().is_checkable():
+        shape.keys().check_kind(SCALARS, path, "the key of a JSON object")
+    for field in shape.fields():
+        _check_keys(Shape([field.type]), f"{path}.{field.name}", seen)
+    _check_keys(shape.items(), path, seen)
+    _check_keys(shape.values(), path, seen)
 
 
 class Raw(Format):
@@ -153,6 +175,7 @@ class _Structured(msgspec.Struct):
 
     specversion: str
     id: str = ""
+    source: Any = ""
     type: str = ""
     data: msgspec.Raw = msgspec.Raw(b"null")
     data_base64: bytes | None = None
@@ -160,7 +183,8 @@ class _Structured(msgspec.Struct):
 
 _read_structured = msgspec.json.Decoder(_Structured).decode
 _HTTP_PREFIX = "ce-"
-_PREFIXES = (_HTTP_PREFIX, "ce_", "cloudevents_", "cloudevents:")
+_WRITTEN_PREFIXES = (_HTTP_PREFIX, "ce_", "cloudEvents_", "cloudEvents:")
+_PREFIXES = tuple(map(str.lower, _WRITTEN_PREFIXES))
 _UNQUOTED = string.punctuation.replace('"', "").replace("%", "")
 
 
@@ -173,19 +197,34 @@ class CloudEvents(Json, TypedFormat):
         source: The `source` attribute of published events, such as `/shop`.
         type: The type of all events, such as `order.placed`. An event of another type becomes a dead letter.
             Or a mapping from types to the classes of the topic's union. An external topic then skips others.
+        prefix: The prefix of the headers that are written: `ce-`, `ce_`, `cloudEvents_` or `cloudEvents:`.
+            By default, that of the broker's binding. All four are read.
+        source_in_id: Whether `Event.id` is the `source` attribute, a space and the `id` attribute. Without
+            the source, the ids of two producers may be equal.
     """
 
-    def __init__(self, source: str, type: TypeNames) -> None:  # noqa: A002
+    def __init__(
+        self,
+        source: str,
+        type: TypeNames,  # noqa: A002
+        *,
+        prefix: str | None = None,
+        source_in_id: bool = False,
+    ) -> None:
         if not source or not type:
             raise InvalidConfiguration(
                 "CloudEvents need a source and a type", hint='write CloudEvents("/shop", "order.placed")'
             )
+        if prefix is not None and prefix not in _WRITTEN_PREFIXES:
+            raise InvalidConfiguration(f"prefix must be one of {_WRITTEN_PREFIXES}, got {prefix!r}")
+        self._prefix = prefix
+        self._source_in_id = source_in_id
         self._source = source
         self._declared = type
 
     def bind(self, codec: Codec[Any], name: str) -> Self:
         """Return a copy, since topics on different brokers may share a format."""
-        bound = copy.copy(self)
+        bound = copy.copy(super().bind(codec, name))
         bound._types = EventTypes(self._declared, codec)
         bound._name_headers(_HTTP_PREFIX)
         return bound
@@ -194,15 +233,21 @@ class CloudEvents(Json, TypedFormat):
         """Name the headers as the broker's protocol binding does."""
         self._name_headers(engine.cloudevents_prefix)
 
-    def _name_headers(self, prefix: str) -> None:
+    def _name_headers(self, usual_prefix: str) -> None:
+        prefix = self._prefix or usual_prefix
         self.id_header: str = f"{prefix}id"
-        self._headers_by_type = {name: self._headers_for(prefix, name) for name in self._types.codecs}
+        self._headers_by_type = {
+            name: self._headers_for(prefix, name, is_like_http=prefix == usual_prefix == _HTTP_PREFIX)
+            for name in self._types.codecs
+        }
 
-    def _headers_for(self, prefix: str, event_type: str) -> Headers:
+    def _headers_for(self, prefix: str, event_type: str, *, is_like_http: bool) -> Headers:
         attributes = {"specversion": "1.0", "source": self._source, "type": event_type}
-        if prefix == _HTTP_PREFIX:  # Bindings that use HTTP's header names also use its percent-encoding.
+        if is_like_http:
             attributes = {name: quote(text, _UNQUOTED) for name, text in attributes.items()}
             attributes["datacontenttype"] = self.content_type
+        elif prefix == _HTTP_PREFIX:  # Our readers undo HTTP's percent-encoding under this prefix.
+            attributes["type"] = event_type.replace("%", "%25")
         return {prefix + name: text for name, text in attributes.items()}
 
     def encode[E](self, codec: Codec[E], event: E) -> tuple[bytes, Headers]:
@@ -223,10 +268,18 @@ class CloudEvents(Json, TypedFormat):
         return name
 
     def id_of(self, record: Record) -> str:
-        """Return the CloudEvent's `id` attribute, or an empty string."""
-        with suppress(*UNREADABLE):
-            return _attribute(dict(record.headers), "id") or _read_structured(record.value).id
-        return ""
+        """Return the CloudEvent's `id` attribute, after its source if that is asked for. Or return ""."""
+        headers = dict(record.headers)
+        id_ = _attribute(headers, "id")
+        source = _attribute(headers, "source") if self._source_in_id else ""
+        if not id_:
+            try:
+                whole = _read_structured(record.value)
+            except UNREADABLE:
+                return ""
+            id_ = whole.id
+            source = whole.source
+        return f"{source} {id_}" if self._source_in_id and source and id_ else id_
 
 
 def _type_and_data(value: bytes, headers: Headers) -> tuple[str, bytes]:
@@ -247,5 +300,5 @@ def _attribute(headers: Headers, name: str) -> str | None:
     for prefix in _PREFIXES:
         if prefix + name in lower:
             text = lower[prefix + name]
-            return unquote(text) if prefix == _HTTP_PREFIX and name == "type" else text
+            return unquote(text) if prefix == _HTTP_PREFIX and name in {"type", "source"} else text
     return None

@@ -2,19 +2,26 @@
 
 import re
 from base64 import b64decode, b64encode
-from collections.abc import Iterable, Iterator, Mapping
-from typing import Any
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from datetime import datetime, timedelta
+from typing import Any, NamedTuple
 
+import msgspec
 lazy from confluent_kafka.schema_registry import SchemaRegistryClient
 lazy from google.protobuf.descriptor import FileDescriptor
 lazy from google.protobuf.descriptor_pb2 import DescriptorProto
 
-from coterie._core.codec.values import Codec
+from coterie._core.codec.defaults import with_explicit_defaults
+from coterie._core.codec.descriptions import is_model
+from coterie._core.codec.values import Codec, encode_hook, type_name
 from coterie.errors import InvalidArgument, InvalidConfiguration
 
 from .base import Headers
-from .registry import Reference, Schema, prefix_of, split_prefix
-from .schemas import SchemaFormat, check_kind, converted, import_extra
+from .protobuf_fields import Convert, check_message, message_reader, message_writer
+from .registry import LocalRegistry, Reference, Schema, prefix_of, split_prefix
+from .round_trips import check_read_back
+from .schemas import SchemaFormat, check_kind, converter, import_extra
+from .shapes import Shape
 
 _Indexes = tuple[int, ...]
 """Locates a message type in its `.proto` file: its position at each level of nesting."""
@@ -24,13 +31,23 @@ _BUILT_IN = ("google/protobuf/", "google/type/", "confluent/")
 _SERIALIZED = "serialized"
 """The format in which a registry returns a compiled `.proto` file, in base64."""
 _COMMENT_OR_STRING = re.compile(r"""//[^\n]*|/\*.*?\*/|"(?:\\.|[^"\\])*"|'(?:\\.|[^'\\])*'""", re.DOTALL)
+_NATIVE = (bytes, bytearray, datetime, timedelta)
+
+
+class _Conversions(NamedTuple):
+    """The functions for one message and its type."""
+
+    to_message: Convert
+    to_plain: Convert
+    to_event: Callable[[object], Any]
 
 
 class Protobuf(SchemaFormat):
     """Protobuf in the wire format of a schema registry. Needs `coterie[protobuf]`.
 
     Messages are converted to and from the topic's type by the field names in the `.proto` file, with values
-    as in Protobuf's JSON mapping.
+    as in Protobuf's JSON mapping. An unset field is None if its type allows that. An enum may also be an
+    `IntEnum`, and a `Duration` a `timedelta`.
 
     Args:
         registry: A URL such as `https://user:password@registry:8081`. Or your own `SchemaRegistryClient` of
@@ -52,7 +69,6 @@ class Protobuf(SchemaFormat):
         subject: str = "",
         register: bool = False,
     ) -> None:
-        self._json = import_extra("google.protobuf.json_format", "protobuf")
         self._file = import_extra("google.protobuf.descriptor_pb2", "protobuf").FileDescriptorProto
         import_extra("confluent_kafka.schema_registry", "protobuf")
         self._register = register
@@ -63,29 +79,47 @@ class Protobuf(SchemaFormat):
             self._messages = {_full_name(message): message}
             super().__init__(registry, _full_name(message), subject)
 
+    def _match_types(self) -> None:
+        self._conversions: dict[str, _Conversions] = {}
+        for name, codec in self._types.codecs.items():
+            shape = Shape([codec.info])
+            message = self._messages[name].DESCRIPTOR
+            check_message(shape, message, type_name(codec.type), set())
+            self._conversions[name] = _Conversions(
+                message_writer(message, {}), message_reader(shape, message, {}), converter(codec)
+            )
+
+    def _knows_schema(self) -> bool:
+        return True
+
     def encode[E](self, codec: Codec[E], event: E) -> tuple[bytes, Headers]:
         """Return the schema id and the message indexes, followed by the serialized message."""
         name = self._types.name_of(event)
         prefix = self._writer(name)
+        codec = self._types.codec_of(name)
+        whole = with_explicit_defaults(event) if codec._may_omit else event
         try:
-            message = self._json.Parse(self._types.codec_of(name).encode_json(event), self._messages[name]())
-            return prefix + message.SerializeToString(), {}
+            plain = msgspec.to_builtins(whole, builtin_types=_NATIVE, enc_hook=_plain_part)
+            body = self._conversions[name].to_message(plain).SerializeToString()
         except Exception as error:  # The library's errors have no common base.
             raise InvalidArgument(f"the event does not match the message {name}: {error}") from error
+        check_read_back(codec, event, self._read(name, body))
+        return prefix + body, {}
 
     def decode[E](self, codec: Codec[E], value: bytes, headers: Headers) -> E:
         """Decode an event from Protobuf, after checking its type."""
         name, body = self._split(value, headers)
-        codec = self._types.codec_of(name)
+        self._types.codec_of(name)
+        event: E = self._read(name, body)
+        return event
+
+    def _read(self, name: str, body: bytes) -> Any:
+        conversions = self._conversions[name]
         try:
-            plain = self._json.MessageToDict(
-                self._messages[name].FromString(body),
-                always_print_fields_with_no_presence=True,
-                preserving_proto_field_name=True,
-            )
+            plain = conversions.to_plain(self._messages[name].FromString(body))
         except Exception as error:
             raise InvalidArgument(f"the event is not a valid {name}: {error}") from error
-        return converted(codec, plain)
+        return conversions.to_event(plain)
 
     def type_of(self, value: bytes, headers: Headers) -> str:
         """Return the full name of the event's message type."""
@@ -102,7 +136,7 @@ class Protobuf(SchemaFormat):
         raise InvalidArgument(f"the event names a message that the schema {id_} does not have")
 
     def _load_writer(self, name: str, subject: str) -> bytes:
-        if self._register:
+        if self._register or isinstance(self._registry, LocalRegistry):
             id_, _ = self._register_file(self._messages[name].DESCRIPTOR.file, subject)
             found = self._registry.schema(id_, _SERIALIZED)
         else:
@@ -151,6 +185,11 @@ class Protobuf(SchemaFormat):
             else:
                 scopes.pop()
         return file
+
+
+def _plain_part(value: Any) -> object:
+    """Convert a value that msgspec does not know. A model's computed fields are written too."""
+    return value.model_dump(by_alias=True) if is_model(type(value)) else encode_hook(value)
 
 
 def _full_name(message: type[Any]) -> str:

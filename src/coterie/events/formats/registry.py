@@ -6,10 +6,11 @@ Source: the wire format of Confluent's Schema Registry, which other registries a
 import asyncio
 import os
 import ssl
+import zlib
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
-from typing import Any, Literal
+from typing import Any, ClassVar, Literal
 from urllib.parse import unquote, urlsplit
 from uuid import UUID
 
@@ -88,16 +89,22 @@ class Registry:
         self._registry = registry
         self._threads = ThreadPoolExecutor(4, thread_name_prefix="schema-registry")
         self._lookups: dict[Hashable, tuple[Future[Any], float]] = {}
+        self._loaded: dict[Hashable, Any] = {}
+        """The results of finished lookups. Reading a `Future` takes a lock."""
 
     def cached[T](self, key: Hashable, load: Callable[[], T]) -> T:
         """Return `load()`, which runs once per key in a thread. Raises `SchemaPending` meanwhile."""
+        result: T | None = self._loaded.get(key)
+        if result is not None:
+            return result
         lookup, began = self._lookups.get(key) or self._start(key, load)
         if not lookup.done():
             raise SchemaPending(f"{self._name} has not responded yet", lookup)
         error = lookup.exception()
         if error is None:
-            result: T = lookup.result()
-            return result
+            loaded: T = lookup.result()
+            self._loaded[key] = loaded
+            return loaded
         cached_s = _OUTAGE_S if isinstance(error, Unavailable) else _REFUSAL_S
         if asyncio.get_running_loop().time() - began < cached_s:
             raise error.with_traceback(None)
@@ -110,6 +117,7 @@ class Registry:
             if not lookup.done():
                 raise SchemaPending(f"too many pending lookups at {self._name}: {_MAX_LOOKUPS}", lookup)
             del self._lookups[oldest]
+            self._loaded.pop(oldest, None)
         started = self._lookups[key] = self._threads.submit(load), asyncio.get_running_loop().time()
         return started
 
@@ -158,6 +166,41 @@ class Registry:
         if not isinstance(self._registry, str):
             return nullcontext(self._registry)
         return closing(SchemaRegistryClient(_settings(self._registry)))
+
+
+class LocalRegistry(Registry):
+    """Stands in for a registry in tests. It knows the schemas that this process has registered.
+
+    An id depends only on the schema's text, so processes agree on it.
+    """
+
+    _schemas: ClassVar[dict[int | UUID, Schema]] = {}
+
+    def __init__(self) -> None:
+        self._loaded = {}
+
+    def cached[T](self, key: Hashable, load: Callable[[], T]) -> T:
+        """Return `load()`, which runs once per key."""
+        if key not in self._loaded:
+            self._loaded[key] = load()
+        result: T = self._loaded[key]
+        return result
+
+    def schema(self, id_: int | UUID, fmt: str | None = None) -> Schema:
+        """Return the schema with this id."""
+        if id_ not in self._schemas:
+            raise InvalidArgument(f"a test wrote the event with the schema {id_}, which this process lacks")
+        return self._schemas[id_]
+
+    def register(self, subject: str, schema: Schema) -> int:
+        """Remember `schema`, and return its id."""
+        id_ = zlib.crc32(schema.text.encode()) >> 1
+        self._schemas[id_] = schema
+        return id_
+
+    def version_of(self, subject: str, schema: Schema) -> int:
+        """Return 1, because no subjects are kept."""
+        return 1
 
 
 def _check_url(url: str, name: str) -> None:

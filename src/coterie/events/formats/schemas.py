@@ -3,6 +3,7 @@
 import copy
 import importlib
 from abc import abstractmethod
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from types import ModuleType
@@ -17,7 +18,7 @@ from coterie.errors import InvalidArgument, InvalidConfiguration
 
 from .base import TypedFormat, when_ready
 from .event_types import EventTypes, TypeNames
-from .registry import Registry, Schema
+from .registry import LocalRegistry, Registry, Schema
 
 
 class SchemaFormat(TypedFormat):
@@ -35,7 +36,25 @@ class SchemaFormat(TypedFormat):
         bound = copy.copy(self)
         bound.subject = self.subject or f"{name}-value"
         bound._types = EventTypes(self._declared, codec)
+        bound._match_types()
+        bound._local = bound._without_registry() if bound._knows_schema() else None
         return bound
+
+    @abstractmethod
+    def _match_types(self) -> None:
+        """Prepare for `_types`. Raises `InvalidConfiguration` if a known schema cannot carry one of them."""
+
+    @abstractmethod
+    def _knows_schema(self) -> bool:
+        """Return whether events can be written without asking the registry for their schema."""
+
+    def _without_registry(self) -> Self:
+        local = copy.copy(self)
+        local._registry = LocalRegistry()
+        for name in self._types.codecs:  # A process that only reads must know the schemas too.
+            with suppress(InvalidConfiguration):
+                local._writer(name)
+        return local
 
     async def prepare(self) -> None:
         """Fetch the writer schemas from the registry."""
@@ -64,16 +83,19 @@ def check_kind(schema: Schema, expected: str) -> None:
         raise InvalidArgument(f"the schema in the registry is {schema.kind}, not {expected}")
 
 
-def converted[E](codec: Codec[E], plain: object) -> E:
-    """Convert decoded fields to the codec's type."""
-    try:
-        # Not strict, because Protobuf's JSON mapping represents 64-bit integers as strings.
-        event: E = msgspec.convert(
-            plain, decodable(codec.type), strict=False, str_keys=True, dec_hook=received_hook
-        )
-    except msgspec.ValidationError as error:
-        raise InvalidArgument(f"not a valid {type_name(codec.type)}: {error}") from error
-    return event
+def converter[E](codec: Codec[E]) -> Callable[[object], E]:
+    """Return a function that converts decoded fields to the codec's type, or raises `InvalidArgument`."""
+    tp = decodable(codec.type)
+
+    def convert(plain: object) -> E:
+        try:
+            # Not strict, because a schema may have a string for a number.
+            event: E = msgspec.convert(plain, tp, strict=False, str_keys=True, dec_hook=received_hook)
+        except msgspec.ValidationError as error:
+            raise InvalidArgument(f"not a valid {type_name(codec.type)}: {error}") from error
+        return event
+
+    return convert
 
 
 def import_extra(module: str, extra: str) -> ModuleType:

@@ -18,7 +18,7 @@ from coterie._core.sql import relay
 from coterie._core.sql.block import TablesBlock
 from coterie.access import Role, grant
 from coterie.errors import InvalidArgument, Outcome, PermissionDenied, Unavailable
-from coterie.events import Topic
+from coterie.events import Avro, Topic
 
 pytestmark = pytest.mark.ci
 
@@ -53,6 +53,30 @@ async def test_a_bad_event_is_refused_before_any_sql(urls: Urls) -> None:
             await call("add", shop.events.event(7))
         await call("commit")
     assert shop.seen == []
+
+
+@pytest.mark.nightly
+async def test_an_event_that_its_format_would_change_is_refused_before_the_commit(urls: Urls) -> None:
+    shop = Events(urls)
+    weights = Topic(shop.app, "weights", float, format=Avro("http://registry.invalid", schema='"float"'))
+    async with shop.running(), shop.session() as call:
+        with pytest.raises(InvalidArgument, match="would be read back"):
+            await call("add", weights.event(0.1))
+
+
+@pytest.mark.nightly
+async def test_a_committed_event_that_its_format_changes_blocks_nothing(
+    urls: Urls, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    shop = Events(urls)
+    weights = Topic(shop.app, "weights", float, format=Avro("http://registry.invalid", schema='"float"'))
+    monkeypatch.setattr(Topic, "_check_format", lambda *_: None)  # As in a process of an older release.
+    async with shop.running() as cluster, shop.session() as call:
+        await call("add", weights.event(0.1))
+        await call("commit")
+        await cluster.run_until_idle()
+        assert await cluster.published(weights) == [pytest.approx(0.1)]
+    assert "the format changes `float`" in caplog.text
 
 
 async def test_a_handler_commits_once_although_answers_are_lost(

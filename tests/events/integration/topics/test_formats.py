@@ -22,6 +22,7 @@ from urllib.parse import unquote, urlsplit
 from uuid import UUID
 
 import pytest
+from cloudevents.core.bindings import rabbitmq
 from confluent_kafka import schema_registry as plain
 from confluent_kafka.schema_registry.avro import AvroDeserializer, AvroSerializer
 from confluent_kafka.schema_registry.protobuf import ProtobufDeserializer, ProtobufSerializer
@@ -412,6 +413,31 @@ def test_cloudevents_have_the_headers_of_their_broker(scheme: str, name: str, so
     assert topic._decode(record) == topic.dead_letters._decode(record) == Numbered(1)
     with pytest.raises(InvalidArgument, match="not a valid CloudEvent"):
         topic._decode(Record(record.value))
+
+
+def test_cloudevents_with_a_prefix_agree_with_the_sdk_for_rabbitmq() -> None:
+    topic = topic_of(Numbered, CloudEvents("/café", "placed", prefix="ce-"), "amqp")
+    topic.format.adapt(find_engine(topic.at))
+    record = topic._outgoing(Numbered(1))
+    headers = dict(record.headers) | {topic.format.id_header: "7"}
+    theirs = rabbitmq.from_rabbitmq_event(rabbitmq.RabbitMQMessage(headers, "application/json", record.value))
+    assert (theirs.get_id(), theirs.get_source(), theirs.get_type()) == ("7", "/café", "placed")
+    assert topic._decode(record) == Numbered(1)
+    with pytest.raises(InvalidConfiguration, match="prefix must be one of"):
+        CloudEvents("/shop", "placed", prefix="x-")
+
+
+@pytest.mark.parametrize(
+    "record",
+    [
+        Record(b"1", "", (("ce_id", "7"), ("ce_source", "/café"))),
+        Record(b"1", "", (("ce-id", "7"), ("ce-source", "/caf%C3%A9"))),
+        Record('{"specversion": "1.0", "id": "7", "source": "/café"}'.encode()),
+    ],
+)
+def test_the_id_of_a_cloudevent_has_its_source_only_on_request(record: Record) -> None:
+    assert CloudEvents("/shop", "placed").id_of(record) == "7"
+    assert CloudEvents("/shop", "placed", source_in_id=True).id_of(record) == "/café 7"
 
 
 def test_impossible_formats_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
