@@ -157,9 +157,9 @@ install_server() {
   PIP_CONSTRAINT=constraints.txt "$BIN/python" -m lab install "$1"
 }
 
-# Only Debian's builds speak TLS. Its PostgreSQL also has the JIT, like the servers that users deploy.
+# The wheel's PostgreSQL does not speak TLS. Debian's also has the JIT, like the servers that users deploy.
 install_tls_servers() {
-  "$BIN/python" -m lab install --tls postgres redis
+  "$BIN/python" -m lab install --tls postgres
 }
 
 # install_postgres VERSION: another major version of PostgreSQL, for `make test-all POSTGRES=VERSION`.

@@ -8,6 +8,7 @@ URL. Start reading at `suite.py`. See docs/how-to/integrations/engine.md.
 from .clock import ClockSuite
 from .engine import log_fixture, store_fixture
 from .entropy import EntropySuite
+from .full import FullStoreFixture, FullStoreSuite
 from .log import LogFixture, LogSuite
 from .store import StoreFixture, StoreSuite
 from .suite import Check, Failed, Report, Suite, Violation, run_check, run_suite
@@ -18,6 +19,8 @@ __all__ = [
     "ClockSuite",
     "EntropySuite",
     "Failed",
+    "FullStoreFixture",
+    "FullStoreSuite",
     "LogFixture",
     "LogSuite",
     "Report",

@@ -13,7 +13,7 @@ class Etcd(Driver):
     """Runs `etcd`. Settings are its flags without the leading dashes, such as `heartbeat-interval`."""
 
     name = "etcd"
-    recipe: ClassVar[Recipe] = Recipe(program="etcd", debian="etcd-server")
+    recipe: ClassVar[Recipe] = Recipe(program="etcd", go_module="go.etcd.io/etcd/server/v3", version="v3.7.4")
     scheme = "etcd"
 
     _token: str | None = None

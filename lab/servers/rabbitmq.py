@@ -58,8 +58,8 @@ class RabbitMQ(Driver):
     name = "rabbitmq"
     recipe: ClassVar[Recipe] = Recipe(
         program="rabbitmq-server",
-        debian="rabbitmq-server",
-        globs=("/usr/lib/rabbitmq/bin",),
+        conda="rabbitmq-server",
+        version="4.2.5",
         read_version=lambda program: _application(program).name.removeprefix("rabbit-"),
     )
     scheme = "amqp"

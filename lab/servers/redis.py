@@ -21,7 +21,7 @@ class Redis(Driver):
     """
 
     name = "redis"
-    recipe: ClassVar[Recipe] = Recipe(program="redis-server", debian="redis-server")
+    recipe: ClassVar[Recipe] = Recipe(program="redis-server", conda="redis-server", version="8.8.0")
     scheme = "redis"
     votes = False
     one_address = True

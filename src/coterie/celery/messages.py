@@ -13,6 +13,7 @@ from datetime import datetime
 from typing import Any
 
 import msgspec
+from celery.utils.time import maybe_iso8601, maybe_make_aware
 from kombu.utils import json
 from msgspec.structs import replace
 
@@ -136,7 +137,7 @@ def message_of(
         content=json.dumps(published),
         retries=headers.get("retries") or 0,
         priority=priority,
-        eta=datetime.fromisoformat(headers["eta"]).astimezone() if headers.get("eta") else None,
+        eta=maybe_make_aware(maybe_iso8601(headers["eta"])).astimezone() if headers.get("eta") else None,
         arguments=arguments,
         is_in_chord=is_in_chord,
     )

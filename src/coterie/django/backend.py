@@ -142,7 +142,7 @@ class Backend(BaseTaskBackend):
         call = _Call(
             path=task.module_path,
             arguments=json.dumps(normalize_json([args, kwargs])),
-            id=f"{task.name[:40]}-{SystemEntropy().identifier()}",
+            id=f"{task.name[:36]}-{SystemEntropy().identifier()}",
             backend=self.alias,
             queue_name=task.queue_name,
             priority=int(task.priority),

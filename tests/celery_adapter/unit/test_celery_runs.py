@@ -1,6 +1,7 @@
 """What operators see of a Celery task."""
 
 import asyncio
+import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from datetime import UTC, datetime, timedelta
@@ -18,8 +19,9 @@ from coterie._ops.admin.run_changes import retry_runs, start_run
 from coterie._ops.admin.run_details import run_values
 from coterie._ops.admin.runs import list_runs, run_errors, run_overview
 from coterie._ops.doctor.doctor import doctor
+from coterie.celery.messages import message_of
 from coterie.celery.worker import WorkerBroker
-from coterie.errors import InvalidArgument, RemoteError
+from coterie.errors import InvalidArgument, InvalidConfiguration, RemoteError
 from coterie.testing import Cluster
 
 
@@ -181,3 +183,23 @@ async def test_celerys_line_about_a_failure_names_the_run(caplog: pytest.LogCapt
     assert [vars(each)["coterie_run"] for each in caplog.records if each.name == "celery.app.trace"] == [
         run.run
     ]
+
+
+def test_an_eta_without_a_zone_is_utc(monkeypatch: pytest.MonkeyPatch) -> None:
+    published = {"headers": {"id": "1", "task": "mail", "eta": "2030-01-01T12:00:00"}}
+    try:
+        with monkeypatch.context() as patched:
+            patched.setenv("TZ", "America/Chicago")
+            time.tzset()
+            message = message_of(published, "celery", 0, {}, is_in_chord=False)
+    finally:
+        time.tzset()
+    assert message.eta == datetime(2030, 1, 1, 12, tzinfo=UTC)
+
+
+@pytest.mark.parametrize("names", [("mail.bulk", "mail-bulk"), ("邮件", "报告")])
+def test_queues_that_would_be_merged_are_refused(names: tuple[str, str]) -> None:
+    celery = Celery("merged", broker="coterie://", set_as_current=False)
+    celery.conf.task_routes = {f"task{number}": {"queue": name} for number, name in enumerate(names)}
+    with pytest.raises(InvalidConfiguration, match="would both be"):
+        WorkerBroker(App("merged"), celery).load()

@@ -146,6 +146,26 @@ class HasFailovers(Protocol):
         ...
 
 
+class Space(msgspec.Struct, frozen=True):
+    """How much of its limit an engine uses, in bytes."""
+
+    used: int
+    limit: int
+    setting: str
+    """What sets the limit, such as "maxmemory"."""
+    is_history_kept: bool = False
+    """Whether deleted data stays, because the server refuses to compact it."""
+
+
+@runtime_checkable
+class HasSpace(Protocol):
+    """An `Engine` that can tell how full it is."""
+
+    async def space(self) -> Space | None:
+        """Return None if there is no limit, or the server does not say. Raises `Unavailable`."""
+        ...
+
+
 class OpenEngine(Protocol):
     """The function that opens an engine."""
 

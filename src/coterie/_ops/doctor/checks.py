@@ -342,6 +342,16 @@ CHECKS = DoctorChecks({
         "Scans, watches and lease expiry get slower with each key. Move to PostgreSQL: stop the nodes, "
         "and copy the data.",
     ),
+    "engine_nearly_full": DoctorCheck(
+        "warning", "engine", "coterie runs count TARGET",
+        "At the limit, writes fail. Raise it, delete finished runs and other data, or lower keep_runs_s.",
+        causes=("engine_full",),
+    ),
+    "history_kept": DoctorCheck(
+        "warning", "engine", "etcd --auto-compaction-retention=5m",
+        "Every write then takes space for ever, until etcd accepts no more. Since 3.6.9, only root may "
+        "compact, so start each member with this option.",
+    ),
     "few_connections": DoctorCheck(
         "warning", "engine", "coterie config TARGET",
         "At the limit, web requests and tasks fail to connect. Lower the workers' concurrency, raise the "

@@ -18,6 +18,7 @@ from coterie._core.locks import Coordination
 from coterie._core.locks.inspection import scan_queues
 from coterie._core.node.extensions import Extension, extensions_of
 from coterie._core.node.status import FACTS
+from coterie._core.ports.engine import HasSpace
 from coterie._core.ports.run_table import ErrorGroup
 from coterie._core.runs.client import Runs
 from coterie._core.runs.filters import Filter
@@ -99,6 +100,7 @@ async def gather(runtime: Runtime) -> Facts:
         nodes_and_extensions(),
         _try_to_write(runtime, facts),
         read("the size of the Store", _size),
+        read("the free space of the engine", _space),
         read("the sessions of the database", _sessions),
         read("locks and schedules", _coordination),
         read("workflows", _workflows),
@@ -153,6 +155,12 @@ async def _size(runtime: Runtime, facts: Facts) -> None:
         after = page.entries[-1].key
     if after:
         facts.outgrown = store.guarantees
+
+
+async def _space(runtime: Runtime, facts: Facts) -> None:
+    for engine in runtime.ports.engines:
+        if isinstance(engine, HasSpace) and (space := await engine.space()) is not None:
+            facts.spaces[engine.name] = space
 
 
 async def _sessions(runtime: Runtime, facts: Facts) -> None:

@@ -8,7 +8,7 @@ Unlike a `Log`, a queue has no offsets and cannot be read again. The contract:
 * An acknowledgement can be lost. In that case the message is also delivered again.
 """
 
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from typing import Protocol, runtime_checkable
 
 import msgspec
@@ -55,11 +55,8 @@ class ExternalQueue(Protocol):
         """
         ...
 
-    async def acknowledge(self, *, leave: Collection[QueueMessage] = ()) -> None:
-        """Tell the broker to delete all messages that `receive` and `pause` have returned.
-
-        The messages in `leave` stay unacknowledged, even in later calls.
-        """
+    async def acknowledge(self) -> None:
+        """Tell the broker to delete all messages that `receive` and `pause` have returned."""
         ...
 
     async def pause(self) -> Sequence[QueueMessage]:

@@ -7,8 +7,9 @@ database has reached a quota, by default 2 GB.
 import asyncio
 import logging
 from collections import deque
+from contextlib import suppress
 
-from coterie.errors import CoterieError
+from coterie.errors import CoterieError, PermissionDenied
 
 from .client import EtcdClient
 from .messages import CompactionRequest, RangeRequest
@@ -45,12 +46,22 @@ class Compactor:
             except CoterieError as error:
                 _log.debug("the history of etcd cannot be compacted: %s", error)
 
-    async def _revision(self) -> int:
-        request = RangeRequest(key=f"{self._client.config.prefix}/k/".encode(), keys_only=True)
+    async def is_needed_but_refused(self) -> bool:
+        """Return whether nobody has ever compacted the history, and this client may not."""
+        with suppress(Compacted):
+            await self._revision(at=1)
+            try:
+                await self._compact(0)  # This deletes nothing.
+            except PermissionDenied:
+                return True
+        return False
+
+    async def _revision(self, at: int = 0) -> int:
+        request = RangeRequest(key=f"{self._client.config.prefix}/k/".encode(), keys_only=True, revision=at)
         found = await self._client.read(request)
         return found.header.revision
 
     async def _compact(self, revision: int) -> None:
         request = CompactionRequest(revision=revision, physical=True)
         await self._client.call("/etcdserverpb.KV/Compact", request.SerializeToString())
-        self.compacted = revision
+        self.compacted = max(self.compacted, revision)

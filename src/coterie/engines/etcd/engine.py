@@ -4,6 +4,7 @@ import asyncio
 import os
 from collections.abc import Iterable
 
+from coterie._core.ports.engine import Space
 from coterie._core.ports.usage import Usage
 
 # gRPC reads this variable on import. By default, gRPC logs to the terminal whenever this process forks.
@@ -21,6 +22,7 @@ from .store import EtcdStore
 
 _STATUS = "/etcdserverpb.Maintenance/Status"
 _MEMBERS = "/etcdserverpb.Cluster/MemberList"
+_DEFAULT_QUOTA = 2 * 1024**3
 
 
 class EtcdEngine:
@@ -50,6 +52,13 @@ class EtcdEngine:
             raise
         voters = sum(not member.is_learner for member in listed.members)
         return cls(client, EtcdStore(client, guarantees(voters, status.version)))
+
+    async def space(self) -> Space:
+        """See `HasSpace`. A server before 3.6 does not tell its quota, so the default is assumed."""
+        status = StatusResponse.FromString(await _call_if_permitted(self.client, _STATUS))
+        quota = status.db_size_quota or _DEFAULT_QUOTA
+        is_refused = await self.compactor.is_needed_but_refused()
+        return Space(status.db_size_in_use, quota, "--quota-backend-bytes", is_history_kept=is_refused)
 
     def queues(self) -> Iterable[Usage]:
         """Return the length and the limit of each request queue."""

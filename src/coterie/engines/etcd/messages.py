@@ -187,6 +187,8 @@ class AuthenticateResponse(Message):
 @message
 class StatusResponse(Message):
     version: str = number(2)
+    db_size_in_use: int = number(9)
+    db_size_quota: int = number(12)
 
 
 @message

@@ -60,6 +60,8 @@ def failed_call(code: grpc.StatusCode, details: str, server_name: str) -> Failed
     if any(words in lowered for words in _TOO_LARGE):
         hint = "write less in one commit, or raise the server's --max-request-bytes or --max-txn-ops"
         return FailedCall(TooLarge(text, hint=hint), not_applied)
+    if "space exceeded" in lowered:  # etcd applies the writes with which it reaches its quota.
+        return FailedCall(Unavailable(text, hint=_QUOTA_HINT), Outcome.UNKNOWN)
     if any(words in lowered for words in _OLD_TOKEN):
         return FailedCall(PermissionDenied(text), not_applied, retry=True, log_in=True)
     return FailedCall(_refusal(code, lowered, text), not_applied, retry="too many requests" in lowered)
@@ -78,6 +80,4 @@ def _refusal(code: grpc.StatusCode, lowered: str, text: str) -> CoterieError | C
         return PermissionDenied(
             text, hint="grant the user's role read and write access to the engine's prefix"
         )
-    if "space exceeded" in lowered:
-        return Unavailable(text, hint=_QUOTA_HINT, outcome=Outcome.NOT_APPLIED)
     return Unavailable(text, outcome=Outcome.NOT_APPLIED)

@@ -2,7 +2,7 @@
 
 import asyncio
 from collections import deque
-from collections.abc import AsyncIterator, Collection, Mapping, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from urllib.parse import quote
 
@@ -159,8 +159,6 @@ class AmqpQueue:
         self._changed = asyncio.Event()
         self._unreadable = ""
         self._idle_probes = 0
-        self._has_left_messages = False
-        """Whether `acknowledge` has left some messages unacknowledged on this channel."""
 
     async def check(self, *, receives: bool) -> None:
         config = self._config
@@ -242,7 +240,7 @@ class AmqpQueue:
             async with self._receiver.guarded():
                 state = await self._channel.queue_declare(self._config.queue, passive=True)
             self._idle_probes += 1
-            idle = self._idle_probes >= _IDLE_PROBES and not (self._has_left_messages or self._returned)
+            idle = self._idle_probes >= _IDLE_PROBES and not self._returned
             if not state.consumer_count or (idle and not self._arrived):
                 await self.release()
 
@@ -291,14 +289,12 @@ class AmqpQueue:
         self._returned += taken
         return [message for _, message in taken]
 
-    async def acknowledge(self, *, leave: Collection[QueueMessage] = ()) -> None:
+    async def acknowledge(self) -> None:
         returned = self._returned
         self._returned = []
-        if leave:
-            self._has_left_messages = True
         async with self._receiver.guarded():
-            for tag, message in returned:
-                if self._channel is not None and message not in leave:
+            for tag, _ in returned:
+                if self._channel is not None:
                     await self._channel.basic_ack(tag)
 
     async def pause(self) -> Sequence[QueueMessage]:
@@ -315,7 +311,6 @@ class AmqpQueue:
         self._arrived = []
         self._returned = []
         self._idle_probes = 0
-        self._has_left_messages = False
         self._changed.set()
         try:
             if channel is not None:

@@ -149,6 +149,13 @@ class RedisClient:
         except ResponseError as error:
             raise self._refused(error) from error
 
+    async def info(self, section: str) -> bytes:
+        """Return a section of the server's `INFO`. Raises as `run` does."""
+        try:
+            return bytes(await self._call("INFO", section))
+        except ResponseError as error:
+            raise self._refused(error) from error
+
     def _refused(self, error: ResponseError) -> CoterieError:
         if demoted(error):
             self._drop_connection()  # The next one is made only when the server is a primary again.

@@ -4,8 +4,10 @@ import asyncio
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import replace
+from typing import NoReturn
 
 from coterie._core.concurrency.background import Background
+from coterie._core.ports.engine import Space
 from coterie._core.ports.usage import Usage
 from coterie.engines.api import Clock, Entropy
 from coterie.errors import CoterieError
@@ -15,12 +17,16 @@ from .config import RedisConfig
 from .follower import RedisFollower
 from .guarantees import guarantees
 from .log import RedisLog
-from .scripts import SWEEP
-from .server import ServerFacts, ServerInspector
+from .scripts import FORGET_CHANGES, SWEEP
+from .server import ServerFacts, ServerInspector, parse_info
 from .store import RedisStore
 
 _MAX_SWEEP_PAUSE_S = 0.5
 """The longest pause between checks for expired leases, since other clients may grant shorter ones."""
+_NEARLY_FULL = 0.9
+"""The share of `maxmemory` from which new runs are refused."""
+_POLL_S = 0.5
+_FULL_POLL_S = 0.05
 
 
 class RedisEngine:
@@ -40,6 +46,7 @@ class RedisEngine:
         self.store: RedisStore = RedisStore(client, self._follower, config, store)
         self.log: RedisLog = RedisLog(client, self._follower, log)
         self._background.run("the end of leases on Redis", lambda: self._sweep(config))
+        self._background.run("watching the memory of Redis", self._watch_memory)
 
     @classmethod
     async def open(cls, config: RedisConfig, entropy: Entropy) -> RedisEngine:
@@ -58,6 +65,24 @@ class RedisEngine:
     def failovers(self) -> int:
         """See `HasFailovers`. Any new connection may lead to another server."""
         return self.client.reconnects
+
+    async def space(self) -> Space | None:
+        """See `HasSpace`."""
+        facts = parse_info(await self.client.info("memory"))
+        limit = int(facts.get("maxmemory", 0))
+        used = int(facts.get("used_memory", 0)) - int(facts.get("mem_not_counted_for_evict", 0))
+        return Space(used, limit, "maxmemory") if limit else None
+
+    async def _watch_memory(self) -> NoReturn:
+        while True:
+            share = 0.0
+            with suppress(CoterieError):
+                if (space := await self.space()) is not None:
+                    share = space.used / space.limit
+                self.store.is_nearly_full = share >= _NEARLY_FULL
+                if self.store.is_nearly_full:
+                    await self.client.run(FORGET_CHANGES)
+            await asyncio.sleep(_FULL_POLL_S if share >= _NEARLY_FULL / 2 else _POLL_S)
 
     def queues(self) -> Iterable[Usage]:
         """Return the length and the limit of each request queue."""

@@ -1,8 +1,8 @@
 """The Lua scripts that the server runs. Each operation is one script, which makes it atomic.
 
 Every script begins with `#!lua`, which has effects that the engine relies on: a server that has become a
-replica refuses the script before its first step (also reads, which could be stale there), and so does one
-that is out of memory. No script is left half done.
+replica refuses the script before its first step (also reads, which could be stale there). A server that is
+out of memory refuses only the scripts that add data, so that space can be freed. No script is left half done.
 
 Times are microseconds of the server's clock. Numbers stay exact up to 2**53.
 
@@ -37,7 +37,8 @@ _MAX_CHANGES = 1024
 """The most keys in a commit that is kept for watches. An expiring lease may delete more than this."""
 _MAX_PAGE_BYTES = 16 * 1024 * 1024
 
-_PRELUDE = """#!lua
+_RUNS_WHEN_FULL = " flags=allow-oom"
+_PRELUDE = f"""#!lua{_RUNS_WHEN_FULL}
 local p = KEYS[1]
 local call = redis.call
 local REV, KV, ORDER, FENCES = p..'rev', p..'kv', p..'keys', p..'fences'
@@ -114,6 +115,10 @@ class Script:
     def __post_init__(self) -> None:
         object.__setattr__(self, "sha", hashlib.sha1(self.text.encode(), usedforsecurity=False).hexdigest())
 
+    def needing_room(self) -> Script:
+        """Return a copy that a server refuses while it is out of memory."""
+        return Script(self.text.replace(_RUNS_WHEN_FULL, "", 1))
+
 
 GET = Script(_STORE + "return call('HGET', KV, ARGV[2])")
 
@@ -143,7 +148,7 @@ Its arguments are the bounds, a limit, and 1 for a page or 0 for the whole range
 `limit - 1` keys, so that the extra key shows whether more follow.
 """
 
-COMMIT = Script(
+COMMIT_WITHOUT_PUTS = Script(
     _STORE
     + """
 local at = 7
@@ -212,6 +217,7 @@ publish(rev, ARGV[1], changes)
 return {'ok', rev}
 """
 )
+COMMIT = COMMIT_WITHOUT_PUTS.needing_room()
 
 GRANT = Script(
     _STORE
@@ -261,6 +267,9 @@ return {revision(), first[2] and text(math.max(first[2] - now(), 0)) or '', call
 Returns the revision, in how many microseconds the next lease ends, and the epoch.
 """
 
+FORGET_CHANGES = Script(_PRELUDE + "return call('XTRIM', CHANGES, 'MAXLEN', 8)")
+"""Frees the copies of values that are kept for watches. A watch that is behind begins with a snapshot."""
+
 CREATE = Script(
     _PRELUDE
     + """
@@ -289,7 +298,7 @@ call('HSET', NEXT, name, following)
 call('XADD', APPENDED, 'MAXLEN', '~', ARGV[3], '*', 'n', name)
 return {'ok', following}
 """
-)
+).needing_room()
 
 READ = Script(
     _LOG

@@ -58,7 +58,7 @@ async def inspect(connection: Connection, config: RedisConfig) -> ServerFacts:
         PermissionDenied: a right is missing.
         Unavailable: the server is a replica.
     """
-    facts = _parse_info(await execute(connection, "INFO"))
+    facts = parse_info(await execute(connection, "INFO"))
     version = facts.get("valkey_version") or facts.get("redis_version", "0")
     if tuple(int(part) for part in version.split(".")[:2]) < _MIN_VERSION:
         raise InvalidConfiguration(
@@ -105,6 +105,7 @@ async def _settings(connection: Connection) -> dict[str, str]:
     return dict(zip(words[::2], words[1::2], strict=True))
 
 
-def _parse_info(info: bytes) -> dict[str, str]:
+def parse_info(info: bytes) -> dict[str, str]:
+    """Return the fields of an answer to `INFO`."""
     lines = (line.partition(":") for line in info.decode().splitlines())
     return {name: value for name, colon, value in lines if colon}

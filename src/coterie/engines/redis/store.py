@@ -7,8 +7,10 @@ from coterie._core.concurrency.background import collect
 from coterie._core.engines.common.commits import lease_lost, range_changed, stale_token, version_conflict
 from coterie._core.engines.common.feed import Feed, FeedWatch
 from coterie._core.engines.common.store import BaseStore
+from coterie._core.ports.run_table import is_run_key
+from coterie._core.ports.store import ABSENT
 from coterie.engines.api import Change, ChangeBatch, Commit, Entry, Page, StoreGuarantees
-from coterie.errors import Conflict, InvalidArgument, LeaseLost
+from coterie.errors import Conflict, InvalidArgument, LeaseLost, Overloaded
 
 from . import scripts
 from .client import RedisClient, Word
@@ -29,6 +31,9 @@ class RedisStore(BaseStore):
         self, client: RedisClient, follower: RedisFollower, config: RedisConfig, guarantees: StoreGuarantees
     ) -> None:
         super().__init__(guarantees)
+        self.is_nearly_full: bool = False
+        """Whether new runs are refused. A full server could neither claim nor cancel those that it has."""
+        self._server = config.server_name
         self._run = client.run
         self._keep = config.max_kept_changes
         self.feed: Feed = Feed(self, follower.follow)
@@ -44,7 +49,15 @@ class RedisStore(BaseStore):
         return Page(tuple(_entries(rows)), int(revision), more == b"1")
 
     async def _commit(self, commit: Commit) -> int:
-        answer = await self._run(scripts.COMMIT, self._keep, *_arguments(commit))
+        if self.is_nearly_full and any(
+            each.version == ABSENT and is_run_key(each.key) for each in commit.checks
+        ):
+            raise Overloaded(
+                f"{self._server} is nearly out of memory, and keeps the rest for the runs that it has",
+                hint="delete finished runs, or raise maxmemory",
+            )
+        script = scripts.COMMIT if commit.puts else scripts.COMMIT_WITHOUT_PUTS
+        answer = await self._run(script, self._keep, *_arguments(commit))
         if answer[0] == b"ok":
             return int(answer[1])
         raise _refusal(commit, answer)

@@ -33,6 +33,7 @@ from ..formats.base import when_ready
 from ..partitions.groups import Ownership
 from ..publishing.appending import MAX_APPEND_BYTES, chunks, size_of
 from ..publishing.publisher import IDS_S, Publisher
+from ..storage.bodies import Bodies
 from ..storage.keys import SENDING, TopicKeys
 from ..topic import BaseTopic, Subscription
 from .log import broker_of
@@ -40,7 +41,7 @@ from .log import broker_of
 _log = logging.getLogger("coterie.topics")
 
 _MAX_MESSAGE_BYTES = 940_000
-"""The largest queue message that is accepted. It leaves room in a record for dead-letter headers."""
+"""The body of a larger message is kept in the Store. This leaves room in a record for dead-letter headers."""
 _MAX_KEY = 200
 _MAX_ID = 1000
 _MAX_PREFETCH = 120
@@ -70,6 +71,7 @@ class Inbox:
         self._publisher = publisher
         self._groups = groups
         self._topic = groups[0].topic
+        self._bodies = Bodies(runtime, self._topic)
         self._queue = queue
         self._keys = TopicKeys(runtime.app.name)
         self._store = runtime.ports.store
@@ -134,23 +136,16 @@ class Inbox:
 
     async def _accept(self, messages: Sequence[QueueMessage]) -> None:
         """Store messages, and only then acknowledge them."""
-        too_large = [each for each in messages if len(encode(each.record)) > _MAX_MESSAGE_BYTES]
-        for message in too_large:
-            _log.error(
-                "%r: the message %r has more than %d bytes. It stays in the queue, unacknowledged",
-                self._topic, message.id, _MAX_MESSAGE_BYTES,
-            )  # fmt: skip
         pending: dict[str, QueueMessage] = {}
         for message in messages:
-            if message not in too_large:
-                key = self._id_key(message)
-                if _digest(pending.setdefault(key, message)) != _digest(message):
-                    pending.setdefault(_key_of_reuse(key, message), message)
+            key = self._id_key(message)
+            if _digest(pending.setdefault(key, message)) != _digest(message):
+                pending.setdefault(_key_of_reuse(key, message), message)
         most = items_per_commit(self._store, each=3, reserve=1)  # The event, its id, and the check of that.
         async with self._busy:
             for part in chunks(pending.items(), lambda each: size_of(each[1].record), MAX_APPEND_BYTES, most):
                 await self._store_new(dict(part))
-            await self._queue.acknowledge(leave=too_large)
+            await self._queue.acknowledge()
 
     def _id_key(self, message: QueueMessage) -> str:
         """Return a message's deduplication key. A message without an id gets a new key on each delivery."""
@@ -219,7 +214,8 @@ class Inbox:
                 raise
             except Exception as error:  # noqa: BLE001 - a bad message must not block the queue
                 _log.warning("%r cannot compute the key of a message: %r", self._topic, error)
-        return Record(record.value, key, tuple((escaped(name), text) for name, text in record.headers))
+        event = Record(record.value, key, tuple((escaped(name), text) for name, text in record.headers))
+        return await self._bodies.keep(event) if len(encode(event)) > _MAX_MESSAGE_BYTES else event
 
 
 def _digest(message: QueueMessage) -> bytes:

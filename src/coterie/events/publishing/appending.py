@@ -12,7 +12,7 @@ import msgspec
 from coterie._core.concurrency.background import cancel_and_wait
 from coterie._core.ports.log import Record
 from coterie.engines.api.queue import Unroutable
-from coterie.errors import CoterieError, Outcome, Overloaded, Unavailable
+from coterie.errors import CoterieError, InvalidArgument, Outcome, Overloaded, Unavailable
 
 MAX_APPEND_BYTES = 800_000
 """The maximum size of one append to the Log. Only a single large record may exceed it."""
@@ -114,10 +114,7 @@ class Appender:
             while self._batches:
                 batch = self._batches.popleft()
                 self._size -= batch.size
-                try:
-                    await self._append(batch.records)
-                except Unroutable as error:
-                    self._reject(batch, error)
+                await self._append_part(batch, range(len(batch.records)))
                 for future in batch.futures.values():
                     if not future.done():
                         future.set_result(None)
@@ -131,9 +128,28 @@ class Appender:
         finally:
             self._task = None
 
-    def _reject(self, batch: _Batch, error: Unroutable) -> None:
+    async def _append_part(self, batch: _Batch, part: range) -> None:
+        """Append some records of a batch. If the Log refuses them, find the records that are at fault."""
+        try:
+            await self._append(batch.records[part.start : part.stop])
+        except Unroutable as error:
+            self._reject(batch, [part[position] for position in error.positions], error)
+        except InvalidArgument as error:
+            if error.outcome is not Outcome.NOT_APPLIED:
+                raise
+            if len(part) == 1:
+                self._reject(batch, part, error)
+                return
+            await self._append_part(batch, part[: len(part) // 2])
+            await self._append_part(batch, part[len(part) // 2 :])
+        except CoterieError as error:
+            if part.start:  # Earlier records of the batch are stored.
+                error.outcome = Outcome.UNKNOWN
+            raise
+
+    def _reject(self, batch: _Batch, positions: Sequence[int], error: InvalidArgument) -> None:
         """Fail only the publishes whose records were rejected. One of them may end in a later batch."""
-        for position in error.positions:
+        for position in positions:
             here = (future for last, future in batch.futures.items() if last >= position)
             later = (future for each in self._batches for future in each.futures.values())
             future = next(chain(here, later), None)

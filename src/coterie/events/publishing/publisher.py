@@ -45,6 +45,7 @@ from ..consuming.reading import Tail
 from ..definition import TopicDefinition
 from ..events import PARTITION, with_header
 from ..external.log import ExternalLog
+from ..storage.bodies import LogWithBodies
 from ..storage.keys import TopicKeys
 from ..storage.positions import Start, count_events, start_of
 from .appending import MAX_APPEND_BYTES, Appender, chunks, size_of
@@ -109,7 +110,11 @@ class Publisher:
         self.name: str = f"{runtime.app.name}.{topic.name}"
         """The topic's name in the Log, which includes the app's name."""
         self.routing: Routing = Routing(runtime, topic, log, self.name, is_external=external is not None)
-        self.log: Log = log if external is not None else GrowableLog(log, self.routing, topic)
+        self.log: Log = log
+        if external is None and topic._holds_foreign_events:
+            self.log = LogWithBodies(runtime, log, self.routing, topic)
+        elif external is None:
+            self.log = GrowableLog(log, self.routing, topic)
         self.tail: Tail[Any] = Tail(topic, self, runtime.ports.entropy.random)
         self.sender: Publisher = sender or self
         """The publisher for outgoing events: this one, or the one that writes to the external queue."""

@@ -15,7 +15,7 @@ import logging
 import math
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, NoReturn
+from typing import Any, NoReturn, cast
 
 import msgspec
 from msgspec.structs import replace
@@ -31,6 +31,7 @@ from coterie.errors import InvalidArgument
 
 from ..events import NUMBER, PARTITION, TIME, encode, header, number_of, read_outgoing, time_of, with_header
 from ..partitions.groups import Ownership
+from ..storage.bodies import LogWithBodies
 from ..storage.dead_letter_format import Origin, build_dead_letter
 from ..storage.keys import RELAY, SENDING, TopicKeys
 from ..storage.retention import LogClock, trim
@@ -158,6 +159,12 @@ class TopicRelay:
             partitions = self._partitions(self._publisher.routing.layout)
             expiries = [await trim(self._runtime, self._topic, each, self._log_clock) for each in partitions]
             self._unexpired = now, min([now + self._topic.retention_s, *expiries])
+            log = self._publisher.log
+            if isinstance(log, LogWithBodies) and not (
+                self._owner.partition or self._topic._holds_dead_letters
+            ):
+                letters = self._runtime.bindings[Publisher, self._topic.dead_letters].log
+                await log.bodies.sweep([log, cast("LogWithBodies", letters)])
 
     def _with_publish_time(self, entry: Entry, last_relayed_at: float) -> Entry:
         """Add the publish time as a header to an event that waited in the outbox while no relay ran.

@@ -8,7 +8,7 @@ from coterie._core.ports.log import Record
 from coterie._core.ports.store import Store
 from coterie._core.telemetry.logs import redact
 
-from ..events import OFFSET, OMITTED, PARTITION, RESERVED, TIME, encode
+from ..events import OFFSET, OMITTED, PARTITION, RESERVED, TIME, encode, without_body
 
 CALL = "coterie-call"
 """The header of a dead letter that holds a view's failed callback, not an event. It names the view."""
@@ -49,6 +49,7 @@ def build_dead_letter(
     facts = (*zip(FAILURE, values, strict=True), *further.items())
     kept = [each for each in record.headers if each[0] not in {*RESERVED, OFFSET, PARTITION, TIME}]
     letter = Record(record.value, record.key, (*kept, (TIME, str(round(published * 1e6))), *facts))
+    letter = without_body(letter)
     # A letter passes through the Store. An event need not, so it may be larger.
     size = len(encode(letter))
     if size > min(_MAX_BYTES, store.guarantees.max_value_bytes - _OUTBOX_BYTES):

@@ -23,7 +23,7 @@ from coterie.errors import Conflict, NotFound, TooLarge
 from ..consuming.parked import BATCH, PARKED, REPLAY
 from ..consuming.reading import Position
 from ..consuming.replays import replay_writes
-from ..events import ID, JOURNAL, OFFSET, OMITTED, ONLY, default_id, header, number_of
+from ..events import ID, JOURNAL, OFFSET, OMITTED, ONLY, default_id, header, number_of, without_body
 from ..formats.base import when_ready
 from ..publishing.publisher import Publisher
 from ..topic import BaseTopic, Subscription
@@ -166,7 +166,7 @@ class DeadLetters:
             return await self._replay_from_store(letter, Record(record.value, record.key, headers))
         where = letter.partition if letter.journal else None
         put, partition = await publisher.stage(
-            Record(record.value, record.key, headers), id_=id_, partition=where
+            without_body(Record(record.value, record.key, headers)), id_=id_, partition=where
         )
         done = await self._resolve(letter, put)
         publisher.wake(partition)

@@ -9,6 +9,8 @@ out/<topic>/<partition>/<time>/<id>     the outbox: committed events that are no
 later/<topic>/<partition>/<time>/<id>   delayed events
 relay/<topic>/<partition>               the batch of outbox events that is being appended to the Log
 id/<topic>/<id>                         the ids of published events, for deduplication
+body/<topic>/<digest>                   when a large message's body was last appended
+body-part/<topic>/<digest>/<number>     the parts of that body
 resolved/<topic>/<partition>/...        dead letters that were replayed or dropped
 replay/<group>/<topic>/<partition>/...  replayed dead letters of an external topic, until they are handled
 replayed/<group>/<topic>/<partition>    rewritten with each such replay, to wake the consumer
@@ -94,6 +96,14 @@ class TopicKeys(GroupKeys):
     def resolved(self, topic: str, partition: int) -> str:
         """Return the key prefix of the markers for dead letters that were replayed or dropped."""
         return f"{self.all}resolved/{topic}/{partition:04}/"
+
+    def bodies(self, topic: str) -> str:
+        """Return the key prefix of the entries that say when each large body was last appended."""
+        return f"{self.all}body/{topic}/"
+
+    def body_parts(self, topic: str, digest: str) -> str:
+        """Return the key prefix of the parts of a large body."""
+        return f"{self.all}body-part/{topic}/{digest}/"
 
     def id(self, topic: str, id_: str) -> str:
         """Return the key that says that an event with this id was published."""

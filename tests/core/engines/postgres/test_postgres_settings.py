@@ -196,3 +196,15 @@ async def test_manually_deleted_records_are_reported_as_corrupt_data() -> None:
         ):
             await engine.log.read("topic", 0, 0)
         assert len((await engine.log.read("topic", 0, 3)).records) == 2
+
+
+async def test_a_server_with_few_locks_takes_many_large_commits_and_ends_a_large_lease() -> None:
+    async with lab.start("postgres", settings={"max_connections": "25"}) as cluster:
+        await refused(f"{cluster.url}?schema=user", InvalidConfiguration, "reserves the name 'user'")
+        async with engine_at(cluster.url) as engine:
+            store = engine.store
+            lease = await store.grant(600)
+            pages = [tuple(Put(f"{page}-{item}", b"", lease) for item in range(100)) for page in range(80)]
+            await asyncio.gather(*(store.commit(Commit(page)) for page in pages))
+            await store.revoke(lease)
+            assert not (await store.scan("")).entries

@@ -1,6 +1,6 @@
 """The URLs of hosting providers work as they are, and no demand for security is ignored."""
 
-from urllib.parse import urlsplit
+from urllib.parse import parse_qsl, urlsplit
 
 import pytest
 from servers import postgres_url
@@ -59,3 +59,18 @@ def test_the_system_authorities_imply_full_verification(monkeypatch: pytest.Monk
     assert PostgresConfig.from_url(url).dsn.endswith(".py&sslmode=verify-full")
     with pytest.raises(InvalidConfiguration, match="sslmode=require"):
         PostgresConfig.from_url(f"{url}&sslmode=require")
+
+
+@pytest.mark.parametrize(
+    "url", ["host/shop?dbname=other", "host/shop?port=6432", "host:1/shop?port=2", "ann@host/shop?user=bob"]
+)
+def test_an_option_that_libpq_would_prefer_is_refused(url: str) -> None:
+    with pytest.raises(InvalidConfiguration, match="contradicts the rest of the URL"):
+        PostgresConfig.from_url(f"postgresql://{url}")
+    PostgresConfig.from_url("postgresql://ann@host/shop?user=ann&dbname=shop&port=5432")
+
+
+@pytest.mark.parametrize(("scheme", "password"), [("postgresql", "a+b"), ("postgresql+psycopg", "a b")])
+def test_a_plus_means_what_it_means_to_the_client_of_the_url(scheme: str, password: str) -> None:
+    dsn = PostgresConfig.from_url(f"{scheme}://host/shop?password=a+b&options=-c+jit%3Doff").dsn
+    assert dict(parse_qsl(urlsplit(dsn).query)) == {"password": password, "options": "-c jit=off"}

@@ -250,3 +250,15 @@ async def test_other_tasks_run_during_a_scan_and_a_snapshot(tmp_path: Path) -> N
         assert [change.key for change in batch.changes] == [f"{key:04}" for key in range(5000)]
         assert turns >= 4
         counting.cancel()
+
+
+@pytest.mark.parametrize("statement", ["ANALYZE", "CREATE TABLE _litestream_seq (id, seq)"])
+async def test_a_table_that_another_program_adds_is_no_replacement(tmp_path: Path, statement: str) -> None:
+    path = tmp_path / "a.db"
+    async with opened(path) as engine:
+        for change in "SELECT 1", statement, statement.replace("_seq", "_lock"):
+            await put(engine, "key")
+            with closing(sqlite3.connect(path, isolation_level=None)) as other:
+                other.execute(change)
+                other.execute("PRAGMA wal_checkpoint(FULL)")
+        await put(engine, "key")

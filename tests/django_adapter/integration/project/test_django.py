@@ -161,6 +161,31 @@ def test_the_relay_goes_on_while_the_pool_is_exhausted(project: Project) -> None
     project.run(MANAGE, "shell", "-c", EXHAUSTED_POOL)
 
 
+TOO_MANY_PARAMETERS = """
+from django.db import OperationalError, connection
+from coterie.django import db
+
+connection.settings_dict["OPTIONS"]["server_side_binding"] = True
+connection.close()
+
+@db.transaction
+def look_up() -> None:
+    connection.cursor().execute(f"SELECT 1 WHERE 1 IN ({', '.join(['%s'] * 66_000)})", [1] * 66_000)
+
+try:
+    look_up()
+except OperationalError as error:
+    print("refused:", error)
+"""
+
+
+@pytest.mark.nightly
+@on_postgres
+def test_a_statement_that_the_driver_refuses_is_no_outage(project: Project) -> None:
+    project.run(MANAGE, "migrate")
+    assert "refused: sending query" in project.run(MANAGE, "shell", "-c", TOO_MANY_PARAMETERS)
+
+
 DIRECT_STARTS = """
 from django.db import connection, transaction
 from django.test.utils import CaptureQueriesContext

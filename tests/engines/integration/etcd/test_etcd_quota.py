@@ -3,14 +3,16 @@
 import asyncio
 
 import pytest
-from etcd_tools import engine_at
+from core.runs.real_nodes import running
+from etcd_tools import engine_at, reclaim_space
 from google.protobuf.message import Message
 from lab import servers as lab
+from system.drills.on_call import findings
 
+from coterie import App
 from coterie._core.ports.store import Commit, Put
 from coterie.engines.etcd.compaction import Compactor
 from coterie.engines.etcd.engine import EtcdEngine
-from coterie.engines.etcd.messages import CompactionRequest
 from coterie.engines.etcd.proto import message, number
 from coterie.errors import Outcome, Unavailable
 
@@ -39,41 +41,51 @@ async def test_history_is_compacted_before_it_exceeds_the_quota(monkeypatch: pyt
                     await asyncio.sleep(0.01)
 
 
-@message
-class AlarmMember(Message):
-    member_id: int = number(1)
-    alarm: int = number(2)
-
-
-@message
-class AlarmResponse(Message):
-    alarms: list[AlarmMember] = number(2)
-
-
-@message
-class AlarmRequest(Message):
-    action: int = number(1)
-    member_id: int = number(2)
-    alarm: int = number(3)
-
-
 async def test_the_quota_error_explains_how_to_recover() -> None:
     async with lab.start("etcd", settings=QUOTA) as cluster, engine_at(cluster.url) as engine:
         with pytest.raises(Unavailable, match="space exceeded") as full:
             await write(engine, 60)
-        assert full.value.outcome is Outcome.NOT_APPLIED
+        assert full.value.outcome is Outcome.UNKNOWN
         hint = full.value.hint or ""
         steps = ("etcdctl compact", "etcdctl defrag", "etcdctl alarm disarm")
         assert sorted(steps, key=hint.index) == list(steps)
-        entry = await engine.store.get("key")
-        assert entry is not None
-        # What these commands send.
-        call = engine.client.call
-        compact = CompactionRequest(revision=entry.version, physical=True)
-        await call("/etcdserverpb.KV/Compact", compact.SerializeToString())
-        await call("/etcdserverpb.Maintenance/Defragment", b"")
-        raised = await call("/etcdserverpb.Maintenance/Alarm", b"")
-        for each in AlarmResponse.FromString(raised).alarms:
-            disarm = AlarmRequest(action=2, member_id=each.member_id, alarm=each.alarm)
-            await call("/etcdserverpb.Maintenance/Alarm", disarm.SerializeToString())
+        await reclaim_space(cluster.url)
         await write(engine, 3)
+
+
+@message
+class Permission(Message):
+    kind: int = number(1)
+    key: bytes = number(2)
+    range_end: bytes = number(3)
+
+
+@message
+class Grant(Message):
+    role: str = number(1)
+    permission: Permission = number(2)
+
+
+@message
+class Names(Message):
+    """A role, a user with a password, or a user with a role."""
+
+    first: str = number(1)
+    second: str = number(2)
+
+
+async def test_the_doctor_says_that_nobody_compacts() -> None:
+    read_write = Permission(kind=2, key=b"coterie/", range_end=b"coterie0")
+    async with lab.start("etcd", user="ann", password="secret") as cluster, engine_at(cluster.url) as root:
+        for method, request in (
+            ("RoleAdd", Names(first="shop")),
+            ("RoleGrantPermission", Grant(role="shop", permission=read_write)),
+            ("UserAdd", Names(first="shop", second="secret")),
+            ("UserGrantRole", Names(first="shop", second="shop")),
+        ):
+            await root.client.call(f"/etcdserverpb.Auth/{method}", request.SerializeToString())
+        async with running(App("shop"), cluster.url.replace("ann:", "shop:")) as node:
+            assert "--auto-compaction-retention" in (await findings(node))["history_kept"].command
+            assert not (await root.space()).is_history_kept
+            await root.compactor._compact(await write(root, 1))
+            assert "history_kept" not in await findings(node)

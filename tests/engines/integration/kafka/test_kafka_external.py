@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import secrets
 from collections import Counter
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
@@ -10,7 +11,7 @@ import pytest
 from cloudevents.core.bindings import kafka as sdk
 from cloudevents.core.v1.event import CloudEvent
 from confluent_kafka import Producer
-from confluent_kafka.admin import NewPartitions
+from confluent_kafka.admin import NewPartitions, NewTopic
 from engines.integration.kafka.owner import Owner, collect, until
 from lab import servers as lab
 
@@ -219,3 +220,18 @@ async def test_a_shared_group_has_effects_once_when_a_node_dies(cluster: lab.Clu
         while await count.lag():
             await asyncio.sleep(0.1)
         assert [await counts.get(str(each)) for each in range(200)] == [1] * 200
+
+
+async def test_an_event_that_the_broker_refuses_fails_only_its_own_publish(cluster: lab.Cluster) -> None:
+    owner = Owner(cluster)
+    settings = {"max.message.bytes": "30000", "cleanup.policy": "compact"}
+    await asyncio.wrap_future(
+        owner.admin.create_topics([NewTopic(owner.name, 1, 1, config=settings)])[owner.name]
+    )
+    app = App("site")
+    texts = Topic(app, "texts", str, at=owner.url)
+    keys = ["" if number == 7 else f"key{number}" for number in range(40)]
+    async with Cluster(app, nodes=1, lease_s=60, brokers=True):
+        publishes = (texts.publish(secrets.token_hex(2000), key=key) for key in keys)
+        errors = await asyncio.gather(*publishes, return_exceptions=True)
+    assert [number for number, error in enumerate(errors) if error] == [7]

@@ -18,6 +18,8 @@ from coterie.engines.rabbitmq.queue import open_topic
 from coterie.errors import InvalidArgument, InvalidConfiguration, Overloaded, Unavailable
 from coterie.events import CloudEvents, Event, Topic
 from coterie.events.external import queues
+from coterie.events.ops.admin import replay_dead_letters
+from coterie.events.storage import bodies
 from coterie.testing import Cluster
 
 pytestmark = [pytest.mark.nightly, pytest.mark.servers("rabbitmq"), pytest.mark.asyncio(loop_scope="module")]
@@ -211,10 +213,46 @@ async def test_bad_messages_do_not_hold_up_the_others(owner: Owner) -> None:
         event = await seen.get()
         assert (event.value, event.attempt) == (Job(1), 2)
         dead = jobs.dead_letters._binding()
-        while len(letters := (await dead.log.read(dead.name, 0, 0)).records) < 2:
+        while len(letters := (await dead.log.read(dead.name, 0, 0)).records) < 3:
             await asyncio.sleep(0.02)
-        assert {each.record.value for each in letters} == {b"no json", b'{"number": 0}'}
-    assert len((await owner.take()).body) == 2_000_000
+        assert {each.record.value for each in letters} == {bytes(2_000_000), b"no json", b'{"number": 0}'}
+    assert (await owner.state()).message_count == 0
+
+
+async def test_a_large_message_is_handled_and_replayed_and_leaves_with_its_records(
+    owner: Owner, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    app, seen, is_fixed = App("archive"), asyncio.Queue[str](), []
+    documents = Topic(app, "documents", str, at=owner.url)
+    texts = [f"{number}{'x' * 5_000_000}" for number in range(4)]
+
+    @documents.subscribe_events(group="storing", retry=Retry(attempts=1))
+    async def store(event: Event[str]) -> None:
+        assert not [name for name in event.headers if name.startswith("coterie")]
+        assert is_fixed or event.value != texts[0]
+        await seen.put(event.value)
+
+    for text in texts:
+        await owner.send(json.dumps(text).encode())
+    async with Cluster(app, nodes=1, brokers=True) as cluster:
+        runtime = cluster.nodes[0].runtime
+        logs = [each._binding().log for each in (documents, documents.dead_letters)]
+        assert [await seen.get() == text for text in texts[1:]] == [True] * 3
+        await cluster.run_until_idle()
+        monkeypatch.setattr(bodies, "_CLOCK_ERROR_S", 2)
+        await logs[0].bodies.sweep(logs)
+        is_fixed.append(True)
+        assert await replay_dead_letters(runtime, "documents", all_=True) == 1
+        assert await seen.get() == texts[0]
+        await cluster.run_until_idle()
+        for log, name in zip(logs, ("documents", documents.dead_letters.name), strict=True):
+            for partition in range(log._topic.partitions):
+                await log.trim(
+                    f"archive.{name}", partition, (await log.bounds(f"archive.{name}", partition)).next
+                )
+        await cluster.advance(10)
+        await logs[0].bodies.sweep(logs)
+        assert not (await runtime.ports.store.scan("archive/topic/body")).entries
 
 
 async def test_unreadable_properties_stop_the_inbox(

@@ -56,6 +56,8 @@ class PostgresDatabase:
     def __init__(self, config: PostgresConfig, entropy: Entropy) -> None:
         self.config: PostgresConfig = config
         self.pool: ConnectionPool = ConnectionPool(config)
+        self.max_locks: int = 1024
+        """How many keys one transaction may lock. `inspect` derives it from the server's settings."""
         self.listen: Callable[[Any], Awaitable[None]] | None = None
         """Called with a connection just before it becomes the listener, which receives notifications."""
         self._entropy = entropy

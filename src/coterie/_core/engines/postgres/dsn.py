@@ -7,7 +7,7 @@ another client are dropped here. An option that demands security is never droppe
 import os
 import ssl
 from collections.abc import Mapping
-from urllib.parse import SplitResult, quote, urlencode
+from urllib.parse import SplitResult, quote, unquote, urlencode
 
 from ...errors import InvalidConfiguration
 from ...system.keepalives import LIBPQ_OPTIONS
@@ -90,10 +90,25 @@ def asyncpg_dsn(parts: SplitResult, given: Mapping[str, str]) -> str:
     login = login.replace("@", "%40")  # Some of Azure's user names are `user@server`.
     if "host" in options:
         hosts = _replace_hosts(hosts, options)
+    user, _, password = login.partition(":")
+    _check_not_overridden(options, user=user, password=password, dbname=parts.path[1:])
+    for host in filter(None, hosts.split(",")):
+        _, colon, port = host.rpartition("]")[2].partition(":")
+        _check_not_overridden(options, port=port if colon else os.environ.get("PGPORT", "5432"))
     dsn = f"postgresql://{login}{at}{hosts}{parts.path}"
     if options:
         dsn += f"?{urlencode(options)}"
     return dsn
+
+
+def _check_not_overridden(options: Mapping[str, str], **parts: str) -> None:
+    """Refuse an option that libpq would prefer to a part of the URL. asyncpg ignores it."""
+    for name, part in parts.items():
+        if part and options.get(name, unquote(part)) != unquote(part):
+            raise InvalidConfiguration(
+                f"the URL's option {name} contradicts the rest of the URL, and clients differ in which wins",
+                hint="remove the option, and write postgresql://user:password@host:port/database",
+            )
 
 
 def _supported(options: Mapping[str, str]) -> dict[str, str]:

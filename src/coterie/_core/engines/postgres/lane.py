@@ -46,9 +46,10 @@ class BatchLane[O]:
         self.batches: int = 0
         """How many transactions were sent."""
 
-    def ask(self, operation: O, size: int = 0) -> asyncio.Future[int]:
-        """Queue `operation` and return a future for its result. `size` is its values' size in bytes."""
-        return self._batcher.ask(operation, size / self._config.max_batch_bytes)
+    def ask(self, operation: O, size: int = 0, locks: int = 0) -> asyncio.Future[int]:
+        """Queue `operation` and return a future for its result. It writes `size` bytes, and takes `locks`."""
+        weight = max(size / self._config.max_batch_bytes, locks / self._database.max_locks)
+        return self._batcher.ask(operation, weight)
 
     @property
     def queued(self) -> int:

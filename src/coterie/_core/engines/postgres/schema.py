@@ -14,7 +14,9 @@ _SETTINGS = """
 SELECT current_setting('server_version_num')::int AS version, current_setting('server_encoding') AS encoding,
   current_setting('fsync') AS fsync, current_setting('full_page_writes') AS full_page_writes,
   current_setting('synchronous_commit') AS synchronous_commit,
-  current_setting('synchronous_standby_names') AS standbys
+  current_setting('synchronous_standby_names') AS standbys,
+  current_setting('max_locks_per_transaction')::int * current_setting('max_connections')::int AS locks,
+  EXISTS (SELECT FROM pg_get_keywords() WHERE word = $1 AND catcode IN ('R', 'T')) AS is_schema_reserved
 """
 # Several nodes may start concurrently. The second waits for the lock and then sees the first one's tables,
 # because each statement takes a new snapshot. The lock is held by the transaction, not the session, so this
@@ -45,6 +47,8 @@ SELECT name FROM (VALUES
 # The transaction IDs of a restored dump may be in this server's future. Watches would repeat those changes.
 _FUTURE_CHANGES = "FROM coterie.changes WHERE xid >= pg_snapshot_xmax(pg_current_snapshot())"
 _FUTURE_MARKS = "FROM coterie.marks WHERE pg_snapshot_xmax(seen) > pg_snapshot_xmax(pg_current_snapshot())"
+_SHARERS_OF_LOCKS = 6
+"""All sessions share one table of locks. This many of our transactions fit into it at once."""
 _MIN_SERVER_VERSION = 140_000
 _LOOKALIKES = {"CockroachDB": "CockroachDB", "-YB-": "YugabyteDB"}
 """Servers that imitate PostgreSQL's protocol and version, keyed by a substring of their `version()`."""
@@ -65,7 +69,7 @@ async def inspect(database: PostgresDatabase, deadline: float) -> DurabilitySett
                 "snapshots, advisory locks, and sequences that rise in order, or it may lose updates",
                 hint="use PostgreSQL itself, or another engine",
             )
-    [row] = await database.query(_SETTINGS)
+    [row] = await database.query(_SETTINGS, config.schema)
     if row["version"] < _MIN_SERVER_VERSION:
         raise InvalidConfiguration(f"{config.server_name} must run PostgreSQL 14 or newer", hint="upgrade it")
     if row["encoding"] != "UTF8":
@@ -73,6 +77,12 @@ async def inspect(database: PostgresDatabase, deadline: float) -> DurabilitySett
             f"the database of {config.server_name} is encoded in {row['encoding']}, not in UTF8",
             hint="create the database with ENCODING 'UTF8'",
         )
+    if row["is_schema_reserved"] or config.schema.startswith("pg_"):
+        raise InvalidConfiguration(
+            f"PostgreSQL reserves the name {config.schema!r}, so the engine's schema cannot have it",
+            hint="choose another with ?schema=",
+        )
+    database.max_locks = row["locks"] // _SHARERS_OF_LOCKS
     return DurabilitySettings(
         fsync=row["fsync"],
         full_page_writes=row["full_page_writes"],

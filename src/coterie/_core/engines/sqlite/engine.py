@@ -1,12 +1,14 @@
 """Opens and closes the SQLite engine."""
 
 import asyncio
+import shutil
 import sqlite3
 from collections.abc import Iterable
 from pathlib import Path
 
 from ...errors import InvalidConfiguration
 from ...ports.clock import Clock
+from ...ports.engine import Space
 from ...ports.entropy import Entropy
 from ...ports.usage import Usage
 from .config import SqliteConfig
@@ -56,6 +58,13 @@ class SqliteEngine:
         """Yield the length and limit of the write queue."""
         waiting = int(self.member.statistics()["operations_waiting"])
         yield Usage("engine", "sqlite writes", waiting, self.member.config.max_queue)
+
+    async def space(self) -> Space:
+        """See `HasSpace`. What other programs have on the disk lowers the limit."""
+        sizes = "SELECT * FROM pragma_page_count, pragma_freelist_count, pragma_page_size"
+        pages, free, size = self._reader.execute(sizes).fetchone()
+        limit = pages * size + shutil.disk_usage(self.member.config.path).free
+        return Space((pages - free) * size, limit, "its disk")
 
     def statistics(self) -> dict[str, int | float | str]:
         path = self.member.config.path
