@@ -19,8 +19,9 @@ from google.protobuf.unknown_fields import UnknownFieldSet
 
 from coterie.errors import InvalidArgument, InvalidConfiguration, TooLarge
 
+from ..http.keywords import COMPUTED
 from ..http.openapi import MethodSchemas
-from ..http.schemas import COMPUTED, NULL, Schema
+from ..http.schemas import NULL, Schema
 from ..spec import MethodSpec, ServiceSpec
 
 _UNION: Schema = {"anyOf": []}

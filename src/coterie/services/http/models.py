@@ -9,7 +9,7 @@ from typing import Any, override
 
 from pydantic.json_schema import GenerateJsonSchema, JsonSchemaValue
 
-from .schemas import COMPUTED
+from .keywords import COMPUTED
 
 type _Core = Mapping[str, Any]
 """A core schema, which is pydantic's own description of a type."""

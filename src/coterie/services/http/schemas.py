@@ -18,8 +18,6 @@ lazy from .models import ModelSchemas, ProtoModelSchemas
 Schema = dict[str, Any]
 
 NULL: Schema = {"type": "null"}
-COMPUTED = "x-computed"
-"""Marks the schema of a computed field, which a result has and an argument does not need."""
 _NAMED = "#/components/schemas/"
 _REF = _NAMED + "{name}"
 _INNER = "x-inner-type"
