@@ -9,7 +9,6 @@ from typing import Any
 import msgspec
 lazy from confluent_kafka.schema_registry import SchemaRegistryClient
 
-from coterie._core.codec.defaults import with_explicit_defaults
 from coterie._core.codec.values import Codec, encode_hook, type_name
 from coterie.errors import InvalidArgument, InvalidConfiguration
 
@@ -125,7 +124,7 @@ class Avro(SchemaFormat):
         prefix, schema = self._writer(name)
         codec = self._types.codec_of(name)
         wrapper, prepare = schema.writer(codec, name)
-        whole = with_explicit_defaults(event) if codec._may_omit else event
+        whole = self._types.with_defaults(name, event)
         plain = msgspec.to_builtins(whole, builtin_types=NATIVE, str_keys=True, enc_hook=encode_hook)
         out = BytesIO()
         try:

@@ -163,8 +163,11 @@ def _for_writing(shape: Shape, branches: Branches) -> _Table:
             table[str] = partial(msgspec.convert, type=timedelta)
         elif bytes in native and UUID in shape.kinds:
             table[str] = lambda text: UUID(text).bytes
-    if Decimal in native and float in shape.kinds and branches.plain.isdisjoint({"float", "double"}):
+    has_floats = not branches.plain.isdisjoint({"float", "double"})
+    if Decimal in native and float in shape.kinds and not has_floats:
         table[float] = lambda value: Decimal(str(value))
+    if Decimal not in native and Decimal in shape.kinds and has_floats:
+        table.setdefault(Decimal, float)
     return table
 
 

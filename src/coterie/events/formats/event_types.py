@@ -5,6 +5,7 @@ from types import NoneType
 from typing import Any, Union, get_args, get_origin
 
 from coterie._core.codec.annotations import unaliased
+from coterie._core.codec.defaults import may_omit, with_explicit_defaults
 from coterie._core.codec.values import Codec, codec_for, type_name
 from coterie.errors import InvalidArgument, InvalidConfiguration
 
@@ -22,6 +23,11 @@ class EventTypes:
         else:
             _check_classes(declared, codec.type)
             self.codecs = {name: codec_for(cls) for name, cls in declared.items()}
+        self._omitting = {name for name, each in self.codecs.items() if may_omit(each.info)}
+
+    def with_defaults(self, name: str, event: object) -> object:
+        """Return a substitute for an event of the type `name` in which msgspec omits no field."""
+        return with_explicit_defaults(event) if name in self._omitting else event
 
     def name_of(self, event: object) -> str:
         """Return the name under which an event is published: the first one of its class."""

@@ -11,7 +11,6 @@ lazy from confluent_kafka.schema_registry import SchemaRegistryClient
 lazy from google.protobuf.descriptor import FileDescriptor
 lazy from google.protobuf.descriptor_pb2 import DescriptorProto
 
-from coterie._core.codec.defaults import with_explicit_defaults
 from coterie._core.codec.descriptions import is_model
 from coterie._core.codec.values import Codec, encode_hook, type_name
 from coterie.errors import InvalidArgument, InvalidConfiguration
@@ -97,7 +96,7 @@ class Protobuf(SchemaFormat):
         name = self._types.name_of(event)
         prefix = self._writer(name)
         codec = self._types.codec_of(name)
-        whole = with_explicit_defaults(event) if codec._may_omit else event
+        whole = self._types.with_defaults(name, event)
         try:
             plain = msgspec.to_builtins(whole, builtin_types=_NATIVE, enc_hook=_plain_part)
             body = self._conversions[name].to_message(plain).SerializeToString()

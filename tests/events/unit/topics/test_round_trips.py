@@ -232,7 +232,7 @@ def generated(rng: random.Random, schemas: Schemas, style: str, depth: int) -> K
         kind = rng.choice(collections)
         kinds.append(optional(kind) if rng.random() < 0.4 else kind)
     last = kinds[-1].good[-1]
-    can_be_default = type(last).__hash__ is not None and not isinstance(last, tuple)
+    can_be_default = type(last).__hash__ is not None and not isinstance(last, tuple | msgspec.Struct)
     return schemas.record(kinds, style, [last] if can_be_default and rng.random() < 0.5 else [])
 
 
@@ -243,7 +243,7 @@ async def test_whatever_publish_accepts_is_read_back_equal(name: str) -> None:
     app = App("shop")
     schemas = Schemas()
     rng = random.Random(134)
-    records = [schemas.record([kind]) for kind in (*SCALARS, ANYTHING)]
+    records = [schemas.record([kind]) for kind in (*SCALARS, *map(optional, SCALARS), ANYTHING)]
     records += [generated(rng, schemas, style, 2) for style in ("dataclass", "struct", "model") * 8]
     topics = [schemas.topic(record, name, app) for record in records]
     async with Cluster(app, nodes=1) as cluster:
