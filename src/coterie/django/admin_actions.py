@@ -6,9 +6,8 @@ next, so no request outlasts a web server's timeout. `bulk.js` submits those for
 
 import shlex
 from collections.abc import Awaitable, Callable, Mapping
-from datetime import UTC, datetime
 from types import SimpleNamespace
-from typing import Any, cast
+from typing import Any
 from urllib.parse import urlencode
 
 import msgspec
@@ -25,8 +24,8 @@ from coterie._core.telemetry.logs import redact
 from coterie._ops.admin.queues import pause_queue, resume_queue
 from coterie._ops.admin.registry import TRAIL, Trail, endpoint_of
 from coterie._ops.admin.run_changes import cancel_runs, delete_runs, fork_runs, reschedule_runs, retry_runs
-from coterie._ops.admin.runs import Paths, runs_of
-from coterie.errors import CoterieError, InvalidArgument
+from coterie._ops.admin.runs import Paths
+from coterie.errors import Conflict, CoterieError, InvalidArgument
 
 from .admin_pages import Page, ask, conditions_of, filter_of, may
 from .models import Run
@@ -42,12 +41,8 @@ _ON_RUNS: dict[str, Callable[..., Awaitable[ChangedRuns]]] = {
     "cancel": cancel_runs,
     "delete": delete_runs,
 }
-_DONE = {
-    "retry": "The run is being retried.",
-    "fork": "A new run has started.",
-    "reschedule": "The run is due now.",
-    "cancel": "The run is being cancelled.",
-}
+_DONE = {"retry": "The run is being retried.", "reschedule": "The run is due now."}
+"""The actions that change one run without a question."""
 
 
 class _Progress(msgspec.Struct):
@@ -61,7 +56,9 @@ class _Progress(msgspec.Struct):
     notes: list[str] = []
     after: str = ""
     times: dict[str, str] = {}
-    """See `Trail.times`."""
+    """The period of the runs that the question has counted."""
+    forks: list[str] = []
+    """The first of the new runs."""
 
     @property
     def visited(self) -> int:
@@ -123,12 +120,12 @@ def _bulk_page(request: HttpRequest, action: str, paths: Paths) -> Page:
             raise BadRequest from error
         state = _change_chunk(request, action, selection, progress)
     else:
-        count = cast("Callable[..., Awaitable[int]]", endpoint.count)
-        given = msgspec.structs.asdict(endpoint.arguments(**selection))
-        progress = _Progress(total=ask(count, SimpleNamespace(**given)))
-        if "until" not in selection:  # Repeating a chunk must not retry runs that have failed again since.
-            progress.times["until"] = ask(_current_time)
         state = "asking"
+    if state == "asking":
+        given = msgspec.structs.asdict(endpoint.arguments(**selection))
+        pinned = ask(endpoint.pinned, SimpleNamespace(**given))
+        total = int(pinned.pop("expect"))
+        progress = _Progress(total, times={name: str(time) for name, time in pinned.items()})
     context = {
         "title": f"{action.capitalize()} runs",
         "action": action,
@@ -145,16 +142,12 @@ def _bulk_page(request: HttpRequest, action: str, paths: Paths) -> Page:
     return Page("bulk", context)
 
 
-async def _current_time(runtime: Runtime) -> str:
-    return datetime.fromtimestamp(await runs_of(runtime).clock.now(), UTC).isoformat()
-
-
 def _change_chunk(request: HttpRequest, action: str, selection: dict[str, Any], progress: _Progress) -> str:
-    """Change some runs and update `progress`. Return `working`, `interrupted` or `finished`."""
+    """Change some runs and update `progress`. Return `working`, `interrupted`, `finished` or `asking`."""
     arguments = dict(selection)
     if "paths" not in selection:
-        arguments |= {"limit": _CHUNK, "after": progress.after}
-        arguments |= {name: progress.times.get(name, selection.get(name, "")) for name in ("since", "until")}
+        arguments |= {"limit": _CHUNK, "after": progress.after, "expect": progress.total - progress.visited}
+        arguments |= {name: progress.times.get(name, "") for name in ("since", "until")}
     trail = Trail()
     try:
         outcome = _audited(request, _ON_RUNS[action], arguments, trail)
@@ -162,17 +155,18 @@ def _change_chunk(request: HttpRequest, action: str, selection: dict[str, Any], 
         raise
     except CoterieError as error:
         messages.error(request, str(error))
-        return "interrupted"
+        return "asking" if isinstance(error, Conflict) and not progress.visited else "interrupted"
     finally:
         progress.changed += trail.count or 0
-        progress.times |= trail.times
+    if action == "fork":
+        progress.forks = [*progress.forks, *outcome.changed][:_MAX_NOTES]
     progress.unchanged += len(outcome.left)
     progress.refused += len(outcome.refused)
     for refusal in outcome.refused.values():
         progress.refusal = redact(refusal.message)
     progress.notes = list(dict.fromkeys(progress.notes + outcome.notes))[:_MAX_NOTES]
     progress.after = outcome.after
-    if outcome.after:
+    if outcome.after and progress.visited < progress.total:
         return "working"
     return "finished"
 

@@ -91,7 +91,7 @@ async def run_workflow[*Ts, R](
 
 def _key_for(workflow: Workflow[..., Any]) -> str:
     queue = workflow._definition.queue
-    return _ID if queue is not None and queue._needs_keys else ""
+    return _ID if queue is not None and (queue.per_key or queue.per_key_per_s) else ""
 
 
 class _Outcome(msgspec.Struct):

@@ -72,3 +72,32 @@ def test_a_hung_run_shows_its_stack(page: Page) -> None:
     expect(panel(page, "Where it hangs")).to_contain_text("in sync")
     check_accessible(page)
     screenshot(page, "hung")
+
+
+def test_a_dialog_changes_only_what_it_has_shown(page: Page, tenants: Shop) -> None:
+    page.goto("#queues")
+    syncs, dialog = row(page, "syncs"), page.get_by_role("dialog")
+    act(syncs, "Set limits", **{"Runs per node": "7", "Starts per second$": "50"})
+    expect(syncs).to_contain_text("7 per node")
+    button(syncs, "Set limits").click()
+    dialog.get_by_label("Runs per node").fill("")
+    tenants.ask("set_queue", name="syncs", per_s=3)
+    button(dialog, "Set limits").click()
+    expect(syncs).not_to_contain_text("per node")
+    expect(syncs).to_contain_text("3 starts/s")
+
+    def schedule(*ids: str) -> None:
+        for id_ in ids:
+            tenants.ask("start_run", name="sync", id=id_, key="acme")
+
+    schedule("held-1", "held-2")
+    page.goto("#runs?status=queued&search=held")
+    button(page, "Cancel all").click()
+    expect(dialog).to_contain_text("Cancel 2 runs?")
+    schedule("held-3")
+    button(dialog, "Cancel 2 runs").click()
+    expect(dialog).to_be_hidden()
+    queued = tenants.ask("list_runs", status=["queued"], search="held")["runs"]
+    assert [
+        each["note"].startswith("is being undone") for each in queued if each["run"] == "sync/held-3"
+    ] == [False]

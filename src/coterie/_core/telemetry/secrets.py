@@ -148,7 +148,8 @@ _quoted_lock = threading.RLock()
 def conceal_inputs(error: BaseException, *inputs: Callable[[], object]) -> None:
     """Mask the secrets in `error` and in the inputs of the code that raised it, for as long as it lives."""
     secrets = Secrets()
-    for read in (*inputs, *(partial(_state_of, each) for each in errors_behind(error))):
+    states: list[Callable[[], object]] = [partial(_state_of, each) for each in errors_behind(error)]
+    for read in (*inputs, *states):
         with suppress(Exception):  # The inputs may be what is wrong.
             secrets.collect(read())
     texts = (each for each in secrets.values if isinstance(each, str) and len(each) >= MIN_SECRET)

@@ -1,10 +1,14 @@
 """Admin operations on maps: list them, page through their entries, and change an entry."""
 
+import copy
+import dataclasses
+from collections.abc import Sequence
+from contextlib import suppress
 from typing import Annotated, Any
 
 import msgspec
 
-from coterie._core.codec import codec_for, type_name
+from coterie._core.codec import UNENCODABLE, codec_for, type_name
 from coterie._core.errors import InvalidArgument
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.maps import StrongMap
@@ -117,7 +121,7 @@ async def put_entry(
     """Write VALUE (JSON; `-` reads it from standard input) under KEY in the map NAME, print its version.
 
     Options:
-        --expect: Write only if the entry is at this version; 0: absent.
+        --expect: Edit the entry only if it is at this version, and keep its expiry; 0: absent.
         --ttl SECONDS: Delete the entry after this time.
 
     Examples:
@@ -134,9 +138,34 @@ async def put_entry(
     if not isinstance(found, StrongMap):
         await found.put(key, new)
         return 0
-    version = await found.put(key, new, expect=expect, ttl_s=ttl_s)
+    if expect and (old := await found.get_item(key)) is not None:
+        new = _with_untouched_parts(old.value, new)
+    version = await found.put(key, new, expect=expect, ttl_s="keep" if expect and ttl_s is None else ttl_s)
     await _run_after_edit_hook(runtime, name, key)
     return version
+
+
+def _with_untouched_parts(old: Any, new: Any) -> Any:
+    """Return an edited value with the old parts that look the same. JSON makes text of bytes and times."""
+    if isinstance(old, dict) and isinstance(new, dict):
+        old_keys = {str(key): key for key in old}
+        edited = {old_keys.get(key, key): each for key, each in new.items()}
+        return {key: _with_untouched_parts(old.get(key), each) for key, each in edited.items()}
+    if isinstance(old, list) and isinstance(new, list):
+        return [*map(_with_untouched_parts, old, new, strict=False), *new[len(old) :]]
+    if type(old) is type(new) and (fields := _fields_of(new)):
+        kept = {name: _with_untouched_parts(getattr(old, name), getattr(new, name)) for name in fields}
+        return copy.replace(new, **kept)
+    with suppress(*UNENCODABLE):
+        if isinstance(new, str) and msgspec.to_builtins(old) == new:
+            return old
+    return new
+
+
+def _fields_of(value: object) -> Sequence[str]:
+    if dataclasses.is_dataclass(value):
+        return [each.name for each in dataclasses.fields(value) if each.init]
+    return getattr(value, "__struct_fields__", ())
 
 
 @action(

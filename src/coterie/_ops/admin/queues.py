@@ -1,6 +1,7 @@
 """Admin queries and actions on the queues of runs: their backlog, pauses and limits."""
 
 from collections import Counter
+from collections.abc import Collection
 from typing import Annotated
 
 import msgspec
@@ -271,6 +272,7 @@ async def set_queue(
     per_s: _PerSecond = None,
     per_key_per_s: _PerSecond = None,
     key: _Key = None,
+    unset: Annotated[tuple[str, ...], Cli(metavar="LIMIT", audited=True)] = (),
     reset: Annotated[bool, Cli(audited=True)] = False,
 ) -> str:
     """Replace the limits of a queue until they are reset. Runs in progress are not interrupted.
@@ -286,6 +288,7 @@ async def set_queue(
         --per-node: How many runs one node may work on.
         --per-s: How many runs may start each second.
         --per-key-per-s: How many of them may have the same key.
+        --unset: Go back to the code for this limit, such as per_node; can be repeated.
         --reset: Go back to the limits in the code.
 
     Examples:
@@ -295,11 +298,12 @@ async def set_queue(
     """
     runs = runs_of(runtime)
     changes = Limits(concurrency, per_key, per_node, per_s, per_key_per_s)
-    has_limits = changes != Limits()
-    if reset == has_limits:  # Both or neither.
+    if reset == (changes != Limits() or bool(unset)):  # Both or neither.
         raise InvalidArgument("give either limits, such as --concurrency 2, or --reset")
+    known = Limits.__struct_fields__ if key is None else ("concurrency", "per_s")
+    removed = dict.fromkeys(known if reset else (_limit_called(each, known) for each in unset))
     if key is not None:
-        return await _set_key(runs, name, key, changes)
+        return await _set_key(runs, name, key, changes, removed)
     await _check_name(runs, name)
     _check_limits(runtime, name, changes)
     if per_key_per_s is not None:
@@ -307,25 +311,30 @@ async def set_queue(
 
     def change(controls: Controls) -> Controls:
         limits = dict(controls.limits)
-        earlier = limits.pop(name, Limits())
-        if not reset:
-            limits[name] = earlier.updated(changes)
+        changed = replace(limits.pop(name, Limits()), **removed).updated(changes)
+        if changed != Limits():
+            limits[name] = changed
         return replace(controls, limits=limits)
 
     controls = await runs.controls.update(change)
-    if reset:
+    if name not in controls.limits:
         return f"The queue {name!r} has the limits in the code again."
     in_code = Limits.of(runs.queues.get(name) or Queue(name))
     described = describe_limits(in_code, controls.limits[name])
     return f"The queue {name!r} now has {', '.join(described)}."
 
 
-async def _set_key(runs: Runs, name: str, key: str, changes: Limits) -> str:
-    """Change the limits that are given, or reset both if none is."""
+def _limit_called(name: str, known: Collection[str]) -> str:
+    if name.replace("-", "_") not in known:
+        raise InvalidArgument(f"there is no limit {name!r:.60}", hint=f"choose from {', '.join(known)}")
+    return name.replace("-", "_")
+
+
+async def _set_key(runs: Runs, name: str, key: str, changes: Limits, removed: dict[str, None]) -> str:
     if changes != Limits(concurrency=changes.concurrency, per_s=changes.per_s):
         raise InvalidArgument("one key takes only --concurrency and --per-s")
     check_key_limits(key, changes.concurrency, changes.per_s)
-    given = msgspec.to_builtins(changes) or {"concurrency": None, "per_s": None}
+    given = removed | msgspec.to_builtins(changes)
     described = describe_key_limits(await _change_key(runs, name, key, **given))
     return (
         f"The key {key!r} of the queue {name!r} now has: {', '.join(described) or 'the limits of the queue'}."

@@ -27,8 +27,10 @@ from typing import Annotated, Any, TypedDict, Unpack, get_args, get_origin, get_
 
 import msgspec
 
-from coterie._core.errors import InvalidArgument, most_similar
+from coterie._core.errors import Conflict, InvalidArgument, most_similar
 from coterie._core.kernel.runtime import Runtime
+
+from .text import counted
 
 PROGRESS: ContextVar[Callable[[str], None]] = ContextVar("coterie.admin.progress", default=lambda _: None)
 """The callback through which a long action reports progress to its caller."""
@@ -138,6 +140,24 @@ class Preview(msgspec.Struct, frozen=True):
     command: str
     count: int | None = None
     """See `Endpoint.count`."""
+    pinned: dict[str, str | int] = {}
+    """See `Endpoint.pinned`."""
+
+
+Expect = Annotated[
+    int,
+    msgspec.Meta(ge=0),
+    Cli(metavar="N", help="Change nothing if more than this many match.", audited=True),
+]
+
+
+def check_expected(expect: int, found: int, noun: str) -> None:
+    """Raise `Conflict` if an action would touch more than was confirmed. 0 means that nothing was."""
+    if expect and found > expect:
+        raise Conflict(
+            f"this was confirmed for {counted(expect, noun)}, but {found:,} match now. Nothing was changed",
+            hint="look at them, and confirm again",
+        )
 
 
 @dataclass(frozen=True)
@@ -165,7 +185,9 @@ class Endpoint:
     question: Callable[[Runtime, SimpleNamespace], Awaitable[str]] | None = None
     """Returns the confirmation prompt for the given arguments, if any. `--yes` skips the prompt."""
     count: Callable[[Runtime, SimpleNamespace], Awaitable[int]] | None = None
-    """Returns how many runs the action would touch with the given arguments."""
+    """Returns how many items the action would touch with the given arguments. It then takes `expect`."""
+    period: Callable[[Runtime, SimpleNamespace], Awaitable[dict[str, str]]] | None = None
+    """Returns the arguments that keep the action to the items that exist now."""
     danger: str = ""
     """Why the command refuses to run without `--force`."""
 
@@ -200,6 +222,13 @@ class Endpoint:
     @functools.cached_property
     def _parameters(self) -> list[Parameter]:
         return parameters_of(self.function)
+
+    async def pinned(self, runtime: Runtime, given: SimpleNamespace) -> dict[str, str | int]:
+        """Return the arguments that a confirmation adds, so that the action does no more than it shows."""
+        if self.count is None:
+            return {}
+        period = {} if self.period is None else await self.period(runtime, given)
+        return {**period, "expect": await self.count(runtime, SimpleNamespace(**vars(given) | period))}
 
     def preview(self, target: str, arguments: Mapping[str, object]) -> Preview:
         """Describe the action, and give the equivalent command line for the application `target`."""
@@ -306,12 +335,13 @@ def action[F: Callable[..., Awaitable[object]]](
     done: str = "{result}",
     question: Callable[[Runtime, SimpleNamespace], Awaitable[str]] | None = None,
     count: Callable[[Runtime, SimpleNamespace], Awaitable[int]] | None = None,
+    period: Callable[[Runtime, SimpleNamespace], Awaitable[dict[str, str]]] | None = None,
     danger: str = "",
     **printing: Unpack[_Printing],
 ) -> Callable[[F], F]:
     """Declare an admin function that makes changes. `Endpoint` explains the parameters."""
     texts = {"title": title, "consequence": consequence, "done": done, "danger": danger}
-    return _register(command=command, question=question, count=count, **texts, **printing)
+    return _register(command=command, question=question, count=count, period=period, **texts, **printing)
 
 
 def find_declared[T](kind: str, name: str, known: Mapping[str, T]) -> T:

@@ -10,6 +10,7 @@ from coterie._core.replay.compatibility import Replayed
 from coterie._core.replay.saga_rules import RetryElsewhere, is_ended_child
 from coterie._core.runs.client import Runs, StillEnding
 from coterie._core.runs.journal import read_detail
+from coterie._core.runs.mailbox import read_mailbox
 from coterie._core.runs.ready_queues import EXTERNAL
 from coterie._core.runs.search import checked_filter, find_runs
 from coterie._core.runs.stalls import find_hang, has_stalled_step, read_stalls
@@ -32,6 +33,8 @@ class RunAction(msgspec.Struct, frozen=True):
     signal: str = ""
     option: str = ""
     """The flag that the action needs, if any: `restart`, `accept_changes` or `interrupt`."""
+    wait: str = ""
+    """For a signal, the id of the wait that it answers. However often it is sent, no later wait gets it."""
 
 
 _ACCEPT_CHANGES = RunAction(
@@ -130,10 +133,30 @@ async def _ways_forward(runs: Runs, inspected: Inspection) -> list[RunAction]:
         actions.append(RunAction("retry", "ask the other app again now"))
     is_listening = run.wait.signals or run.status in {Status.RUNNING, Status.QUEUED}
     if is_listening and run.outcome.cause is None and not run.outcome.error:
-        names = [name for _, name in inspected.replayed.open]
-        signals = [name.removeprefix("signal ") for name in names if name.startswith("signal ")]
-        actions += [RunAction("signal", f"send it the signal {name!r}, in JSON", name) for name in signals]
+        for wait, name in _waits_for_signals(inspected).items():
+            actions.append(RunAction("signal", f"send it the signal {name!r}, in JSON", name, wait=wait))
     return actions
+
+
+def _waits_for_signals(inspected: Inspection) -> dict[str, str]:
+    """Return the names of the signals that a run waits for, by the id of the wait."""
+    progress = inspected.run.progress
+    return {
+        f"{progress.generation}-{progress.retries}-{position}": name.removeprefix("signal ")
+        for position, name in inspected.replayed.open
+        if name.startswith("signal ")
+    }
+
+
+async def check_unanswered(runs: Runs, path: str, name: str, wait: str) -> None:
+    """Raise `Conflict` unless a run is still in this wait for the signal `name`, and none is on its way."""
+    # In this order, because a signal leaves the mailbox in the commit that ends its wait.
+    is_on_its_way = (await read_mailbox(runs, path)).oldest(name) is not None
+    if is_on_its_way or _waits_for_signals(await inspect_run(runs, path)).get(wait) != name:
+        raise Conflict(
+            f"this wait of {path} for {name!r} has been answered or has ended, so nothing was sent",
+            hint="look at the run again",
+        )
 
 
 def _repaired_child(inspected: Inspection) -> str | None:

@@ -16,7 +16,7 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from datetime import datetime
@@ -159,7 +159,7 @@ def generate(
         given = SimpleNamespace(target=program.target, **arguments)
         if endpoint.danger and not force:
             raise InvalidArgument(endpoint.danger.format_map(arguments), hint="if you are sure, add --force")
-        _announce(program, endpoint, given, yes=yes)
+        arguments |= _announce(program, endpoint, given, yes=yes)
         PROGRESS.set(_progress())
         if endpoint.count:
             given.result = _run_resumable(program, endpoint, arguments)
@@ -193,17 +193,28 @@ def generate(
     )
 
 
-def _announce(program: CliProgram, endpoint: Endpoint, given: SimpleNamespace, *, yes: bool) -> None:
-    """Ask the action's question, if it has one. Even with --yes, say how many runs it will touch."""
+def _announce(
+    program: CliProgram, endpoint: Endpoint, given: SimpleNamespace, *, yes: bool
+) -> Mapping[str, object]:
+    """Ask the action's question, if it has one. Even with --yes, say how many runs it will touch.
+
+    Returns the arguments that keep the action to what the user has confirmed.
+    """
     question = endpoint.question
     if question is None or (yes and endpoint.count is None):
-        return
-    # The connection is closed while the user answers the prompt.
-    asked = program.run(lambda runtime: question(runtime, given))
+        return {}
+
+    async def prepare(runtime: Runtime) -> tuple[str, Mapping[str, object]]:
+        pinned = await endpoint.pinned(runtime, given)
+        return await question(runtime, SimpleNamespace(**vars(given) | pinned)), pinned
+
+    asked, pinned = program.run(prepare)  # The connection is closed while the user answers the prompt.
     if asked and yes:
         note(asked)
     elif asked:
         confirm(program, asked)
+        return pinned
+    return {}
 
 
 def _run_resumable(program: CliProgram, endpoint: Endpoint, arguments: dict[str, object]) -> object:
@@ -232,7 +243,7 @@ def _run_resumable(program: CliProgram, endpoint: Endpoint, arguments: dict[str,
     finally:
         trail = TRAIL.get()
         if trail.after:
-            rest = {**arguments, **trail.times, "after": trail.after}
+            rest = {**arguments, **trail.times, "after": trail.after, "expect": 0}
             echo(f"Stopped after changing {counted(trail.count or 0, 'run')}. To continue:", err=True)
             echo(f"  {program.suggest(endpoint.function, '--yes', **rest)}", err=True)
 

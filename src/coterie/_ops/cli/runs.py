@@ -300,7 +300,9 @@ def _summary_lines(program: CliProgram, run: RunDetail) -> Iterator[str]:
     for each in run.choices:
         flags = {each.option: True} if each.option else {}
         action = _ACTIONS[each.action]
-        shown = program.suggest(action, name=each.signal, value="VALUE", paths=[run.run], **flags)
+        shown = program.suggest(
+            action, name=each.signal, value="VALUE", paths=[run.run], wait=each.wait, **flags
+        )
         yield f"  {each.effect}:\n    {shown}"
     yield ""
 

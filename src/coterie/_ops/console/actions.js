@@ -4,6 +4,7 @@
 import { ApiError, request } from "./api.js";
 import { closeDialog, isOpen, openDialog } from "./dialog.js";
 import { find, h, redraw } from "./dom.js";
+import { number } from "./format.js";
 import { live, refresh } from "./live.js";
 import { about } from "./session.js";
 import { announce } from "./toast.js";
@@ -19,6 +20,7 @@ import { button, command, footer, loaded, problem, prose, remark, withValue } fr
  * @template {Action} Name
  * @typedef {object} Options
  * @property {Partial<Record<keyof Api[Name]["args"], string>>} [fields] Labels of arguments to edit.
+ * @property {(args: any) => object} [finish] Turns the edited arguments into those that are sent.
  * @property {Editor} [editor] Edits arguments in place of `fields`.
  * @property {(result: Api[Name]["result"]["result"]) => void} [done]
  * @property {string} [effect] What `offer` shows in place of the general consequence.
@@ -88,8 +90,13 @@ function checkNotRefused(paths, result) {
  * @template {Action} Name
  * @param {string} label @param {Name} name @param {any} initial @param {Options<Name>} options
  */
-export function confirm(label, name, initial, { fields = {}, editor, done, title, consequence }) {
+export function confirm(label, name, initial, options) {
+  const { fields = {}, finish = (args) => args, editor, done, title, consequence } = options;
   let args = initial;
+  /** What the fields show. They are drawn anew after a login. @type {Record<string, string>} */
+  const typed = {};
+  /** The arguments that keep the action to what the dialog shows. */
+  let pinned = {};
   let busy = false;
   /** @type {ApiError | undefined} */
   let error;
@@ -101,7 +108,8 @@ export function confirm(label, name, initial, { fields = {}, editor, done, title
     [busy, error] = [true, undefined];
     redraw();
     try {
-      const given = { ...args, ...editor?.args({ masked: false }), reason: event.target.reason.value };
+      const reason = event.target.reason.value;
+      const given = { ...finish(args), ...editor?.args({ masked: false }), ...pinned, reason };
       const { message, result } = await request(name, given);
       checkNotRefused(given.paths, result);
       announce(message);
@@ -124,16 +132,17 @@ export function confirm(label, name, initial, { fields = {}, editor, done, title
   function input([key, text]) {
     const numeric = typeof initial[key] === "number" || initial[key] === null;
     const oninput = withValue((value) => {
+      typed[key] = value;
       args = { ...args, [key]: numeric ? Number(value) : value };
       if (numeric && !value) args[key] = null;
       redraw();
     });
     const props = {
-      value: initial[key],
+      value: typed[key] ?? initial[key],
       oninput,
       spellcheck: "false",
       ...(numeric && { type: "number", step: "any" }),
-      placeholder: initial[key] === null && "unchanged",
+      placeholder: numeric && "As in the code",
     };
     return h(
       "label",
@@ -146,14 +155,17 @@ export function confirm(label, name, initial, { fields = {}, editor, done, title
   function draw() {
     const answer = preview(
       name,
-      { ...args, ...editor?.args({ masked: true }) },
+      { ...finish(args), ...editor?.args({ masked: true }) },
       !!editor || args !== initial,
     );
+    pinned = answer.data?.pinned ?? {};
+    const matches = answer.data?.pinned.expect;
     return h(
       "form",
       { onsubmit },
       h("h2", { id: "dialog-title" }, title ?? answer.data?.title ?? label),
       loaded(answer, (general) => remark(prose(consequence ?? general.consequence))),
+      matches !== undefined && h("p", { key: "matches" }, h("b", {}, `${number(Number(matches))} in all.`)),
       editor?.draw(),
       Object.entries(fields).map(input),
       reasonField(),
@@ -161,7 +173,11 @@ export function confirm(label, name, initial, { fields = {}, editor, done, title
       error && failure(error),
       footer(
         button("Close", closeDialog),
-        h("button.primary", { disabled: !answer.data, "aria-disabled": busy }, busy ? "Working…" : label),
+        h(
+          "button.primary",
+          { disabled: !answer.data || matches === 0, "aria-disabled": busy },
+          busy ? "Working…" : label,
+        ),
       ),
     );
   }

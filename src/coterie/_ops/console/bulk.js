@@ -26,8 +26,6 @@ import {
 const CHUNK = 200;
 const MAX_REFUSALS = 5;
 const MAX_NOTES = 5;
-/** @type {Record<string, number>} */
-const UNITS_S = { s: 1, m: 60, h: 3600, d: 86400 };
 const VERBS = /** @type {const} */ ({
   Retry: { name: "retry_runs", done: "Retried" },
   Fork: { name: "fork_runs", done: "Forked" },
@@ -42,14 +40,6 @@ export function bulkButton(label, verb, selection) {
   return about().may_act && button(label, open, { key: verb, "data-action": true });
 }
 
-/** Turn `2h` into a point in time, so that the count and all chunks select the same runs. */
-function fixed(time = "") {
-  const [, amount, unit] = /^(\d+(?:\.\d+)?)([smhd])$/.exec(time) ?? [];
-  if (!unit) return time;
-  const seconds = Math.max(0, about().time - Number(amount) * UNITS_S[unit]);
-  return new Date(1000 * seconds).toISOString();
-}
-
 class BulkAction {
   /** @type {"asking" | "working" | "stopping" | "stopped" | "finished"} */
   state = "asking";
@@ -59,6 +49,8 @@ class BulkAction {
   inDoubt = false;
   reason = "";
   total = 0;
+  /** The arguments that keep the action to the runs that the question has counted. */
+  pinned = {};
   changed = 0;
   unchanged = 0;
   refused = 0;
@@ -71,8 +63,7 @@ class BulkAction {
   constructor(verb, selection) {
     this.verb = verb;
     this.name = VERBS[verb].name;
-    this.selection = { ...selection, since: fixed(selection.since), until: fixed(selection.until) };
-    this.began = fixed("0s");
+    this.selection = selection;
   }
 
   /** Send chunks until the last one, an error or a stop. Only the user ever repeats a chunk. */
@@ -89,18 +80,18 @@ class BulkAction {
     } catch (caught) {
       this.error = /** @type {ApiError} */ (caught);
       this.inDoubt ||= this.error.outcome === "unknown";
-      this.state = "stopped";
+      const matchesMore = this.error.status === 409 && !after && !this.inDoubt;
+      this.state = matchesMore ? "asking" : "stopped";
     }
-    this.selection = { ...this.selection, after };
-    // Repeating a chunk must not retry the runs that have failed again since.
-    if (this.inDoubt) this.selection.until ||= this.began;
+    if (after) this.selection = { ...this.selection, after };
     this.report();
     refresh();
   }
 
   /** Change one chunk, and return the cursor for the next. @param {string} after */
   async send(after) {
-    const args = { ...this.selection, after, limit: CHUNK, reason: this.reason };
+    const expect = this.total - this.visited();
+    const args = { ...this.selection, ...this.pinned, expect, after, limit: CHUNK, reason: this.reason };
     const { result } = await request(this.name, args);
     this.changed += result.changed.length;
     this.unchanged += result.left.length;
@@ -109,11 +100,15 @@ class BulkAction {
       if (this.refused <= MAX_REFUSALS) this.refusals.push([path, message]);
     }
     this.notes = [...new Set([...this.notes, ...result.notes])].slice(0, MAX_NOTES);
-    return result.after;
+    return this.visited() < this.total ? result.after : "";
+  }
+
+  visited() {
+    return this.changed + this.unchanged + this.refused;
   }
 
   report() {
-    if (this.state === "stopped" || this.refused || this.notes.length) return openDialog(this.draw);
+    if (this.state !== "finished" || this.refused || this.notes.length) return openDialog(this.draw);
     announce(this.summary());
     if (!isOpen(this.draw)) return;
     closeDialog();
@@ -131,7 +126,10 @@ class BulkAction {
 
   draw = () => {
     const answer = preview(this.name, this.selection);
-    if (this.state === "asking") this.total = answer.data?.count ?? 0;
+    if (this.state === "asking") {
+      this.total = answer.data?.count ?? 0;
+      this.pinned = answer.data?.pinned ?? {};
+    }
     const isCounted = this.state !== "asking" || answer.data;
     const title = isCounted ? `${this.verb} ${count(this.total, "run")}` : this.verb;
     /** @param {SubmitEvent & { target: HTMLFormElement }} event */
@@ -160,12 +158,13 @@ class BulkAction {
       loaded(answer, ({ consequence }) => h("p", {}, prose(consequence))),
       this.verb === "Fork" && h("label", { key: "step" }, FORK_FIELDS.from_step, h("input", { oninput })),
       reasonField(),
+      this.error && problem(this.error),
     ];
   }
 
   progress() {
     return [
-      meter(this.changed + this.unchanged + this.refused, this.total),
+      meter(this.visited(), this.total),
       h("p", { role: "status" }, this.state === "stopped" && "Interrupted. ", this.summary()),
       this.refused > 0 && facts(Object.fromEntries(this.refusals)),
       this.notes.map((note) => remark(prose(note))),

@@ -2,6 +2,7 @@
 
 import { actionButton } from "./actions.js";
 import { duration, number } from "./format.js";
+import { limitsButton } from "./limits.js";
 import { live } from "./live.js";
 import { param } from "./route.js";
 import { runLink } from "./run_table.js";
@@ -97,13 +98,12 @@ const pausing = (subject) => ({
 /** @param {string} name @param {string} key @param {KeyLimits} limits */
 function actions(name, key, { paused, concurrency = null, per_s = null }) {
   const subject = `the key ${key} of ${name}`;
-  const change = { title: `Change the limits of ${subject}?`, fields: LABELS };
   const reset = { title: `Reset the limits of ${subject}?`, consequence: "The queue's limits apply again." };
   return [
     paused
       ? actionButton("Resume", "resume_queue", { name, key }, { title: `Resume ${subject}?` })
       : actionButton("Pause", "pause_queue", { name, key }, pausing(subject)),
-    actionButton("Set limits", "set_queue", { name, key, concurrency, per_s }, change),
+    limitsButton({ name, key }, { concurrency, per_s }, LABELS, `Change the limits of ${subject}?`),
     !!(concurrency || per_s) && actionButton("Reset", "set_queue", { name, key, reset: true }, reset),
   ];
 }

@@ -4,6 +4,7 @@ import { actionButton } from "./actions.js";
 import { h } from "./dom.js";
 import { tasksPanel, toRuns } from "./figures.js";
 import { duration, number, sum } from "./format.js";
+import { limitsButton } from "./limits.js";
 import { live } from "./live.js";
 import { keyPanels } from "./queue_keys.js";
 import { address, param } from "./route.js";
@@ -118,7 +119,7 @@ function actions({ queue: name, paused, changed }, allPaused) {
   return [
     !paused && actionButton("Pause", "pause_queue", { name }),
     paused && !allPaused && actionButton("Resume", "resume_queue", { name }),
-    actionButton("Set limits", "set_queue", { name, ...current }, { fields: LABELS }),
+    limitsButton({ name }, current, LABELS),
     LIMITS.some((limit) => changed[limit]) &&
       actionButton("Reset", "set_queue", { name, reset: true }, reset),
   ];

@@ -34,8 +34,7 @@ export function actionButtons(run) {
   const buttons = run.choices.map((choice, index) => {
     const primary = index === 0 && choice.action !== "cancel" && choice.action !== "terminate";
     if (choice.action !== "signal") return choiceButton(run, choice, primary);
-    const names = signals.map(({ signal }) => signal);
-    return choice === signals[0] && signalButton(run.run, names, primary);
+    return choice === signals[0] && signalButton(run.run, signals, primary);
   });
   return [forkButton(run), buttons.toReversed()];
 }

@@ -10,7 +10,7 @@ import { about } from "./session.js";
 import { announce } from "./toast.js";
 import { button, icon, prose, remark, withValue } from "./widgets.js";
 
-/** @import { Form, RunForms } from "coterie-api" */
+/** @import { Form, RunAction, RunForms } from "coterie-api" */
 
 /** Several forms, of which the user chooses one. Each keeps what was typed into it. */
 class FormChoice {
@@ -94,17 +94,22 @@ function openStart({ starts }) {
   );
 }
 
-/** @param {string} run @param {string[]} awaited The names of the signals that it waits for. @param {boolean} primary */
+/** @param {string} run @param {RunAction[]} awaited Its waits for signals. @param {boolean} primary */
 export function signalButton(run, awaited, primary) {
   /** @param {RunForms} forms */
   function open({ signals }) {
-    const forms = signals.filter(({ name }) => awaited.includes(name));
+    const waitFor = (/** @type {string} */ name) => awaited.find(({ signal }) => signal === name)?.wait;
+    const forms = signals.filter(({ name }) => waitFor(name));
     if (!forms.length) return announce("This run waits for an update, which only code can send.");
     const choice = new FormChoice(forms, "");
     /** @type {import("./actions.js").Editor} */
     const editor = {
       draw: () => choice.draw("Signal", "Value"),
-      args: (how) => ({ name: choice.chosen.name, value: choice.chosen.form.toJson(how) }),
+      args: (how) => ({
+        name: choice.chosen.name,
+        value: choice.chosen.form.toJson(how),
+        wait: waitFor(choice.chosen.name),
+      }),
     };
     confirm("Send", "signal_runs", { paths: [run] }, { editor, title: `Send a signal to ${run}` });
   }

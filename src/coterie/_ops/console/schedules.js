@@ -8,6 +8,8 @@ import { cli } from "./session.js";
 import {
   alarm,
   badge,
+  chosenOf,
+  notFound,
   emptyPage,
   faint,
   footer,
@@ -28,7 +30,7 @@ const STATES = { done: "done", running: "running", waiting: "waiting", skipped: 
 export function schedules() {
   return loaded(live("schedules", {}), ({ schedules: all }) => {
     if (!all.length) return emptyPage("No schedules", prose("Declare one with `@app.every` or `@app.cron`."));
-    const chosen = all.find(({ name }) => name === param("schedule")) ?? all[0];
+    const chosen = chosenOf(all, "schedule", ({ name }) => name);
     const failed = all.filter(({ history }) => !STATES[history.at(-1)?.outcome ?? "done"]);
     return [
       heading("Schedules", {
@@ -39,7 +41,7 @@ export function schedules() {
       panel(
         "All schedules",
         {},
-        table(all, { key: ({ name }) => name, current: chosen.name }, [
+        table(all, { key: ({ name }) => name, current: chosen?.name }, [
           ["Schedule", ({ name }) => pick({ schedule: name }, name), "wrap"],
           ["When", ({ when }) => when.words, "wrap wide"],
           ["Running on", ({ running }) => list(running.map(({ node }) => node ?? "")) || "–", "wide"],
@@ -55,9 +57,16 @@ export function schedules() {
         ]),
         footer(cli("schedules")),
       ),
-      schedulePanel(chosen),
+      chosen ? schedulePanel(chosen) : unlisted(),
     ];
   });
+}
+
+/** A link may name a stored schedule that is not among the first. */
+function unlisted() {
+  const { data, error } = live("schedules", { name: param("schedule") });
+  if (error?.status === 404) return notFound("schedule", "schedule");
+  return loaded({ data, error }, ({ schedules }) => schedules.map(schedulePanel));
 }
 
 /** @param {Schedule["history"][number]} tick */

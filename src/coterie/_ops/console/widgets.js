@@ -200,3 +200,17 @@ export function table(rows, { key, current, empty }, wanted) {
     h("table", {}, h("thead", {}, h("tr", {}, head)), h("tbody", {}, body)),
   );
 }
+
+/**
+ * Return the item that a parameter of the address names, or without one the `usual` item. Never another one.
+ * @template T @param {T[]} items @param {string} parameter @param {(item: T) => string} nameOf
+ * @returns {T | undefined}
+ */
+export function chosenOf(items, parameter, nameOf, usual = items.at(0)) {
+  return param(parameter) ? items.find((item) => nameOf(item) === param(parameter)) : usual;
+}
+
+/** What stands in place of the details if `chosenOf` finds nothing. @param {string} kind @param {string} parameter */
+export function notFound(kind, parameter) {
+  return panel("Not found", { detail: true }, remark(`There is no ${kind} `, code(param(parameter)), "."));
+}

@@ -192,13 +192,15 @@ class Console:
         """Describe an action. Counting its runs is limited and shared like a query."""
         preview = endpoint.preview("TARGET", arguments)
         count = None
+        pinned = {}
         if endpoint.count is not None and arguments.get("paths"):
             count = len(set(arguments["paths"]))  # The other arguments may be half typed.
         elif endpoint.count is not None:
-            counting = functools.partial(endpoint.count, self._runtime, SimpleNamespace(**arguments))
-            count = await self._read(endpoint, arguments, who, counting)
+            pinning = functools.partial(endpoint.pinned, self._runtime, SimpleNamespace(**arguments))
+            pinned = await self._read(endpoint, arguments, who, pinning)
+            count = pinned["expect"]
         command = self._runtime.app.state(CommandLine).suggest(preview.command)
-        return msgspec.structs.replace(preview, command=command, count=count)
+        return msgspec.structs.replace(preview, command=command, count=count, pinned=pinned)
 
     async def _act(self, endpoint: Endpoint, arguments: dict[str, object], who: str, reason: str) -> object:
         """Run an action, and audit it with its outcome. The action continues if the browser disconnects."""

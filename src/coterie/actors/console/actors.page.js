@@ -6,19 +6,21 @@ import { live } from "./live.js";
 import { param } from "./route.js";
 import { about, cli } from "./session.js";
 import {
+  alarm,
   badge,
+  chosenOf,
+  emptyPage,
   facts,
   faint,
   filter,
   footer,
   heading,
-  alarm,
-  emptyPage,
-  notice,
   jsonBlock,
   loaded,
   meter,
   missingNodes,
+  notFound,
+  notice,
   padded,
   panel,
   pick,
@@ -41,13 +43,13 @@ export const page = {
 function actors() {
   return loaded(live("actors", {}), ({ types, silent }) => {
     if (!types.length) return emptyPage("No actors", prose("Declare a type with `@actor(app)`."));
-    const chosen = types.find(({ name }) => name === param("type")) ?? types[0];
+    const chosen = chosenOf(types, "type", ({ name }) => name);
     return [
       summary(types),
       panel(
         "Types",
         { columns: 5 },
-        table(types, { key: ({ name }) => name, current: chosen.name }, [
+        table(types, { key: ({ name }) => name, current: chosen?.name }, [
           ["Type", ({ name }) => pick({ type: name, key: "" }, name), "wrap"],
           ["Active", ({ nodes }) => number(sum(nodes, (node) => node.active)), "numeric"],
           ["Messages/s", ({ nodes }) => number(sum(nodes, (node) => node.messages_per_s)), "numeric"],
@@ -55,12 +57,19 @@ function actors() {
         missingNodes(silent),
         footer(cli("actors")),
       ),
-      placement(chosen),
-      about().may_act
-        ? [busiest(chosen), actorPanel(chosen), failing(chosen)]
-        : panel("Busiest actors", {}, remark("Only operators may see the keys and the state of actors.")),
+      chosen ? details(chosen) : notFound("type of actor", "type"),
     ];
   });
+}
+
+/** @param {ActorType} type */
+function details(type) {
+  return [
+    placement(type),
+    about().may_act
+      ? [busiest(type), actorPanel(type), failing(type)]
+      : panel("Busiest actors", {}, remark("Only operators may see the keys and the state of actors.")),
+  ];
 }
 
 /** @param {ActorType[]} types */

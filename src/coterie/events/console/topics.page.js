@@ -9,6 +9,8 @@ import { about, cli } from "./session.js";
 import {
   badge,
   block,
+  chosenOf,
+  notFound,
   footer,
   heading,
   alarm,
@@ -28,6 +30,8 @@ import {
 /** @import { Api, GroupFacts, TopicSummary } from "coterie-api" */
 
 const BEHIND_S = 5;
+const REPEATS = "The handler repeats all the effects that it has had. Use this if a replay has diverged.";
+const RESTART = { effect: REPEATS, consequence: REPEATS };
 
 /** @type {import("./pages.js").Page} */
 export const page = {
@@ -41,15 +45,15 @@ function topics() {
   const rates = live("top", {}).data?.activities.topic;
   return loaded(live("topics", {}), (all) => {
     if (!all.length) return emptyPage("No topics", prose("Declare one with `Topic(app, …)`."));
-    const chosen =
-      all.find(({ topic }) => topic === param("topic")) ?? all.find((each) => each.dead_letters) ?? all[0];
+    const usual = all.find((each) => each.dead_letters) ?? all[0];
+    const chosen = chosenOf(all, "topic", ({ topic }) => topic, usual);
     return [
       summary(all),
       panel(
         "All topics",
         { columns: 5 },
-        table(all, { key: ({ topic }) => topic, current: chosen.topic }, [
-          ["Topic", ({ topic }) => pick({ topic, letter: "" }, topic), "wrap"],
+        table(all, { key: ({ topic }) => topic, current: chosen?.topic }, [
+          ["Topic", ({ topic }) => pick({ topic, letter: "", group: "" }, topic), "wrap"],
           ["Events", ({ events }) => number(events), "numeric wide"],
           [
             "Events/s",
@@ -62,14 +66,18 @@ function topics() {
         ]),
         footer(cli("topics")),
       ),
-      panel(
-        `Consumers of ${chosen.topic}`,
-        { columns: 7, detail: !param("letter") },
-        partitions(chosen.groups),
-      ),
-      chosen.dead_letters > 0 && deadLetters(chosen),
+      chosen ? details(chosen) : notFound("topic", "topic"),
     ];
   });
+}
+
+/** @param {TopicSummary} topic */
+function details(topic) {
+  const options = { columns: 7, detail: !param("letter") };
+  return [
+    panel(`Consumers of ${topic.topic}`, options, partitions(topic.groups)),
+    (topic.dead_letters > 0 || !!param("letter")) && deadLetters(topic),
+  ];
 }
 
 /** @param {TopicSummary[]} all */
@@ -109,15 +117,21 @@ function deadLetters({ topic: name }) {
   if (!about().may_act) return panel("Dead letters", {}, remark("Only operators may read events."));
   const answer = live("dead_letters", { name });
   const letters = answer.data?.dead_letters ?? [];
-  const chosen = letters.find(({ id }) => id === param("letter")) ?? letters.at(0);
+  // A link may name a letter that is not among the first.
+  const named = param("letter")
+    ? live("dead_letters", { name, ids: [param("letter")], group: param("group") })
+    : answer;
+  const chosen = named.data?.dead_letters.at(0);
+  /** @param {{ id: string, group: string }} letter */
+  const keyOf = ({ id, group }) => `${group} ${id}`;
   return [
     panel(
       "Dead letters",
       { columns: 5, note: answer.data?.more && `the first ${letters.length}` },
       loaded(answer, () =>
-        table(letters, { key: ({ id }) => id, current: chosen?.id }, [
-          ["Event", ({ id, key }) => pick({ topic: name, letter: id }, key || id), "wrap"],
-
+        table(letters, { key: keyOf, current: chosen && keyOf(chosen) }, [
+          ["Event", ({ id, key, group }) => pick({ topic: name, letter: id, group }, key || id), "wrap"],
+          ["Group", ({ group }) => group, "wrap"],
           ["Error", ({ error }) => error.slice(0, 200), "wrap"],
           ["Failed", ({ time }) => moment(time), "numeric wide"],
         ]),
@@ -127,7 +141,9 @@ function deadLetters({ topic: name }) {
         actionButton("Drop all", "drop_dead_letters", { name, all: true }),
       ),
     ),
-    chosen && letterPanel(name, chosen),
+    chosen
+      ? letterPanel(name, chosen)
+      : named.error?.status === 404 && notFound("open dead letter", "letter"),
   ];
 }
 
@@ -141,8 +157,14 @@ function letterPanel(name, { id, key, group, attempts, error, time, value, trace
         { Error: highlightError(error), Group: group, Failed: moment(time), Attempts: attempts },
         "strip",
       ),
-      offer("Replay", "replay_dead_letters", { name, ids: [id] }, { primary: true }),
-      offer("Drop", "drop_dead_letters", { name, ids: [id] }),
+      offer("Replay", "replay_dead_letters", { name, ids: [id], group }, { primary: true }),
+      offer(
+        "Replay from the start",
+        "replay_dead_letters",
+        { name, ids: [id], group, restart: true },
+        RESTART,
+      ),
+      offer("Drop", "drop_dead_letters", { name, ids: [id], group }),
       jsonBlock(value),
       trace && block(highlightTraceback(trace)),
     ),

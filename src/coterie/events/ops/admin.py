@@ -3,15 +3,17 @@
 import asyncio
 import json
 from base64 import b64encode
+from collections import defaultdict
 from collections.abc import AsyncIterator, Collection
 from contextlib import aclosing
 from datetime import UTC, datetime
+from types import SimpleNamespace
 from typing import Annotated, Any
 
 import msgspec
 
 from coterie._core.kernel.runtime import Runtime
-from coterie._ops.admin.registry import Cli, action, find_declared, query
+from coterie._ops.admin.registry import Cli, Expect, action, check_expected, find_declared, query
 from coterie._ops.admin.values import CliLimit, json_of, shown
 from coterie.errors import InvalidArgument, NotFound, Unavailable
 
@@ -121,6 +123,12 @@ async def _selected(letters: DeadLetters, ids: Collection[str], group: str) -> A
         yield letter
 
 
+async def _count(runtime: Runtime, given: SimpleNamespace) -> int:
+    """Return how many dead letters an action would close."""
+    letters = DeadLetters(runtime, _find(runtime, given.name))
+    return sum([1 async for _ in _with_batches(letters, given.ids, given.group)])
+
+
 async def _with_batches(letters: DeadLetters, ids: Collection[str], group: str) -> AsyncIterator[DeadLetter]:
     """Yield the selected dead letters, plus the rest of each selected batch that has had an effect."""
     named = None
@@ -187,6 +195,7 @@ async def dead_letters(
     "Unless the cause is fixed, it "
     "becomes a dead letter again.",
     done="Dead letters replayed: {result}.",
+    count=_count,
     json="replayed",
 )
 async def replay_dead_letters(
@@ -197,6 +206,7 @@ async def replay_dead_letters(
     group: _Group = "",
     all_: _All = False,
     restart: bool = False,
+    expect: Expect = 0,
 ) -> int:
     """Redeliver dead letters of TOPIC, each only to the group that gave up on it.
 
@@ -212,11 +222,12 @@ async def replay_dead_letters(
         coterie topics dead-letters replay shop:app orders --all --group mail
     """
     letters = await _to_resolve(runtime, name, ids, all_=all_)
+    markers = set()
     async for each in _with_batches(letters, ids, group):  # First, so that a refusal changes nothing.
         await letters.check_replay(each, restart=restart)
-    return sum(
-        [await letters.replay(each, restart=restart) async for each in _with_batches(letters, ids, group)]
-    )
+        markers.add(each.marker)
+    check_expected(expect, len(markers), "dead letter")
+    return sum([await letters.replay(each, restart=restart) async for each in _marked(letters, markers)])
 
 
 @action(
@@ -224,18 +235,44 @@ async def replay_dead_letters(
     title="Drop dead letters of {name}: {ids}?",
     consequence="The group will never handle these events. Their data is kept until its retention ends.",
     done="Dead letters dropped: {result}.",
+    count=_count,
     json="dropped",
 )
 async def drop_dead_letters(
-    runtime: Runtime, name: TopicName, ids: _Ids = (), *, group: _Group = "", all_: _All = False
+    runtime: Runtime,
+    name: TopicName,
+    ids: _Ids = (),
+    *,
+    group: _Group = "",
+    all_: _All = False,
+    expect: Expect = 0,
 ) -> int:
     """Close dead letters of TOPIC without handling them. Their data is kept until its retention ends.
+
+    If a batch has had any effect, the whole batch is dropped.
 
     Examples:
         coterie topics dead-letters drop shop:app orders 3:17
     """
     letters = await _to_resolve(runtime, name, ids, all_=all_)
-    return sum([await letters.drop(each) async for each in _with_batches(letters, ids, group)])
+    groups = defaultdict[str, set[str]](set)
+    markers = set()
+    async for each in _with_batches(letters, ids, group):
+        groups[each.id].add(each.group)
+        markers.add(each.marker)
+    for id_ in ids:
+        if len(groups[id_]) > 1:
+            raise InvalidArgument(
+                f"the event {id_} is a dead letter of several groups: {', '.join(sorted(groups[id_]))}",
+                hint="name one with --group",
+            )
+    check_expected(expect, len(markers), "dead letter")
+    return sum([await letters.drop(each) async for each in _marked(letters, markers)])
+
+
+def _marked(letters: DeadLetters, markers: Collection[str]) -> AsyncIterator[DeadLetter]:
+    """Yield the letters that were counted, and none that has arrived since."""
+    return (letter async for letter in letters.open() if letter.marker in markers)
 
 
 async def _to_resolve(runtime: Runtime, name: str, ids: tuple[str, ...], *, all_: bool) -> DeadLetters:

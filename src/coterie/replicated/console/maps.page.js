@@ -2,17 +2,19 @@
 
 import { capitalize, duration, list, moment, number, sum } from "./format.js";
 import { live } from "./live.js";
-import { address, param } from "./route.js";
+import { address } from "./route.js";
 import { about, cli } from "./session.js";
 import {
   alarm,
   badge,
+  chosenOf,
   code,
   faint,
   footer,
   heading,
   link,
   loaded,
+  notFound,
   panel,
   pick,
   prose,
@@ -41,7 +43,7 @@ export const page = {
 function maps() {
   return loaded(live("replication", {}, { everyS: 1 }), ({ summary, detail, maps: all, nodes }) => {
     const merged = all.filter(isCopied);
-    const chosen = merged.find(({ name }) => name === param("map")) ?? merged.at(0);
+    const chosen = chosenOf(merged, "map", ({ name }) => name);
     return [
       heading("Maps", {
         "With copies": merged.length,
@@ -58,6 +60,7 @@ function maps() {
         footer(cli("maps copies")),
       ),
       chosen && [copyPanel(chosen, nodes), edgePanel(chosen)],
+      !chosen && merged.length > 0 && notFound("map with copies", "map"),
     ];
   });
 }

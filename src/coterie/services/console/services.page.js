@@ -5,18 +5,19 @@ import { TypedForm } from "./form.js";
 import { capitalize, duration, list, number, percent, sum } from "./format.js";
 import { live } from "./live.js";
 import { ratesPanel } from "./rates.js";
-import { param } from "./route.js";
 import { about } from "./session.js";
 import { trafficPanel } from "./traffic.js";
 import {
   alarm,
   badge,
   block,
+  chosenOf,
   emptyPage,
   heading,
   jsonBlock,
   loaded,
   missingNodes,
+  notFound,
   padded,
   panel,
   part,
@@ -42,7 +43,7 @@ function services() {
   const breakers = live("breakers", {});
   return loaded(live("methods", {}, { everyS: 60 }), (methods) => {
     if (!methods.length) return emptyPage("No services", prose("Declare one with `@service(app)`."));
-    const chosen = methods.find(({ method }) => method === param("method")) ?? methods[0];
+    const chosen = chosenOf(methods, "method", ({ method }) => method);
     const rows = methods.map(({ method }) => ({
       method,
       red: top.data?.activities.method?.find(({ labels }) => labels.method === method)?.red,
@@ -52,7 +53,7 @@ function services() {
       panel(
         "Methods",
         { columns: 7, note: "last minute" },
-        table(rows, { key: ({ method }) => method, current: chosen.method }, [
+        table(rows, { key: ({ method }) => method, current: chosen?.method }, [
           ["Method", ({ method }) => pick({ method }, method), "wrap"],
           ["Calls/s", ({ red }) => number(red?.per_s ?? 0), "numeric"],
           ["Failed", ({ red }) => (red?.per_s ? percent(red.errors_per_s, red.per_s) : "–"), "numeric"],
@@ -60,7 +61,7 @@ function services() {
           ["p99", ({ red }) => duration(red?.p99_s), "numeric"],
         ]),
       ),
-      callPanel(chosen),
+      chosen ? callPanel(chosen) : notFound("method", "method"),
       trafficPanel(),
       ratesPanel(),
       panel("Circuit breakers", {}, loaded(breakers, breakerTable)),
