@@ -119,13 +119,11 @@ def _bulk_page(request: HttpRequest, action: str, paths: Paths) -> Page:
         except msgspec.DecodeError as error:
             raise BadRequest from error
         state = _change_chunk(request, action, selection, progress)
+        if state == "asking":
+            progress = _question(action, selection)
     else:
         state = "asking"
-    if state == "asking":
-        given = msgspec.structs.asdict(endpoint.arguments(**selection))
-        pinned = ask(endpoint.pinned, SimpleNamespace(**given))
-        total = int(pinned.pop("expect"))
-        progress = _Progress(total, times={name: str(time) for name, time in pinned.items()})
+        progress = _question(action, selection)
     context = {
         "title": f"{action.capitalize()} runs",
         "action": action,
@@ -140,6 +138,15 @@ def _bulk_page(request: HttpRequest, action: str, paths: Paths) -> Page:
         "report": endpoint.report({}, f"{progress.changed:,} of {progress.total:,}"),
     }
     return Page("bulk", context)
+
+
+def _question(action: str, selection: dict[str, Any]) -> _Progress:
+    """Count the selected runs, and note the period that the count covers."""
+    endpoint = endpoint_of(_ON_RUNS[action])
+    given = msgspec.structs.asdict(endpoint.arguments(**selection))
+    pinned = ask(endpoint.pinned, SimpleNamespace(**given))
+    total = int(pinned.pop("expect"))
+    return _Progress(total, times={name: str(time) for name, time in pinned.items()})
 
 
 def _change_chunk(request: HttpRequest, action: str, selection: dict[str, Any], progress: _Progress) -> str:
