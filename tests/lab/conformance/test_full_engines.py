@@ -15,11 +15,13 @@ from core.runs.real_nodes import results, running
 from engines.integration.etcd.etcd_tools import reclaim_space
 from lab import servers as lab
 from lab.conformance import FullStoreFixture, FullStoreSuite, run_check, store_fixture
+from redis.asyncio import Redis
 from requirements import not_tested
 from system.drills.on_call import findings
 
 from coterie import App
 from coterie._core.node.engines import open_engine
+from coterie._ops.admin.run_changes import terminate_runs
 from coterie.errors import Overloaded
 
 MEGABYTE = 1024 * 1024
@@ -130,3 +132,25 @@ async def test_redis_refuses_new_runs_while_it_still_has_room_for_its_backlog() 
                     await asyncio.sleep(0.002)
         async with running(app, url), asyncio.timeout(20):
             await results(*[store.handle(run.id) for run in runs])
+
+
+@pytest.mark.ci
+@pytest.mark.servers("redis")
+async def test_a_backlog_is_removed_from_a_redis_that_is_over_its_limit() -> None:
+    app = App("archive")
+
+    @app.task
+    async def store(_document: bytes) -> None: ...
+
+    async with redis() as (url, *_), Redis.from_url(url.partition("?")[0]) as admin:
+        async with app.connect(url):
+            for _ in range(250):
+                await store.start(os.urandom(20_000))
+        await admin.config_set("maxmemory", 4 * MEGABYTE)
+        async with app.connect(url) as connection:
+            with pytest.raises(Overloaded, match="memory"):
+                await store.start(b"")
+            await terminate_runs(connection.runtime, status=("queued",))
+            await app.runs().delete(all=True)
+        async with running(app, url), asyncio.timeout(20):
+            await results(await store.start(b""))

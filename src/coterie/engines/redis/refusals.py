@@ -46,7 +46,10 @@ def refusal(error: ResponseError, server: str) -> CoterieError:
             f"{server} rejected the request: {text}", hint=_ACL_HINT, outcome=Outcome.UNKNOWN
         )
     if isinstance(error, OutOfMemoryError) or text.startswith("OOM"):
-        return Overloaded(f"{server} is out of memory: {text}")
+        return Overloaded(
+            f"{server} is out of memory: {text}",
+            hint="raise maxmemory, or delete data; `coterie runs terminate --status queued` ends a backlog",
+        )
     if demoted(error):
         return Unavailable(
             f"{server} is a replica now",

@@ -148,7 +148,7 @@ Its arguments are the bounds, a limit, and 1 for a page or 0 for the whole range
 `limit - 1` keys, so that the extra key shows whether more follow.
 """
 
-COMMIT_WITHOUT_PUTS = Script(
+COMMIT_WHEN_FULL = Script(
     _STORE
     + """
 local at = 7
@@ -217,7 +217,7 @@ publish(rev, ARGV[1], changes)
 return {'ok', rev}
 """
 )
-COMMIT = COMMIT_WITHOUT_PUTS.needing_room()
+COMMIT = COMMIT_WHEN_FULL.needing_room()
 
 GRANT = Script(
     _STORE

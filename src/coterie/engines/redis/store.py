@@ -23,6 +23,8 @@ _TOKEN_OFFSET = 2**63
 """The offset that is added to each fencing token, so that the stored number is never negative."""
 _BEYOND_UTF8 = b"\xff"
 
+_MAX_INDEX_BYTES = 1024
+
 
 class RedisStore(BaseStore):
     """A Store on Redis. Each operation is one Lua script, and the server runs scripts one at a time."""
@@ -49,14 +51,12 @@ class RedisStore(BaseStore):
         return Page(tuple(_entries(rows)), int(revision), more == b"1")
 
     async def _commit(self, commit: Commit) -> int:
-        if self.is_nearly_full and any(
-            each.version == ABSENT and is_run_key(each.key) for each in commit.checks
-        ):
+        if self.is_nearly_full and _begins_run(commit):
             raise Overloaded(
                 f"{self._server} is nearly out of memory, and keeps the rest for the runs that it has",
                 hint="delete finished runs, or raise maxmemory",
             )
-        script = scripts.COMMIT if commit.puts else scripts.COMMIT_WITHOUT_PUTS
+        script = scripts.COMMIT if _adds_data(commit) else scripts.COMMIT_WHEN_FULL
         answer = await self._run(script, self._keep, *_arguments(commit))
         if answer[0] == b"ok":
             return int(answer[1])
@@ -91,6 +91,19 @@ class RedisStore(BaseStore):
         revision, _more, rows = await self._run(scripts.SCAN, self._keep, low, high, -1, 0)
         changes = await collect(Change(entry.key, entry.value, entry.version) for entry in _entries(rows))
         return int(revision), ChangeBatch(int(revision), changes, snapshot=True)
+
+
+def _begins_run(commit: Commit) -> bool:
+    new = {each.key for each in commit.checks if each.version == ABSENT}
+    return any(each.key in new and is_run_key(each.key) for each in commit.puts)
+
+
+def _adds_data(commit: Commit) -> bool:
+    """Return False for a deletion, and for a change of a run's status: only a run that ended is deleted."""
+    others = [each for each in commit.puts if not is_run_key(each.key)]
+    if len(others) < len(commit.puts) and not _begins_run(commit):
+        return any(len(each.value) > _MAX_INDEX_BYTES for each in others)
+    return bool(commit.puts)
 
 
 def _range(prefix: bytes, after: bytes) -> tuple[bytes, bytes]:
