@@ -56,7 +56,7 @@ def _difference(sent: Any, read: Any, shape: Shape, path: str) -> _Difference | 
     if type(sent) is not type(read) and shape.has_any():
         return whole
     if (sent_fields := _fields(sent)) is not None and (read_fields := _fields(read)) is not None:
-        if type(sent) is not type(read) and not isinstance(sent, Mapping) and not isinstance(read, Mapping):
+        if not isinstance(sent, (type(read), Mapping)) and not isinstance(read, Mapping):
             return whole
         return _difference_in_fields(sent_fields, read_fields, shape, path)
     if isinstance(sent, _SEQUENCES + _SETS) and isinstance(read, _SEQUENCES + _SETS):
@@ -99,7 +99,22 @@ def _fields(value: Any) -> Mapping[Any, object] | None:
     if dataclasses.is_dataclass(value):
         names = [each.name for each in dataclasses.fields(value) if each.compare]
         return {name: getattr(value, name, msgspec.UNSET) for name in names}
-    return dict(value) if is_model(type(value)) else None
+    return _written_fields(value) if is_model(type(value)) else None
+
+
+def _written_fields(model: Any) -> Mapping[str, object]:
+    """Return the fields of a pydantic model. What it excludes or serializes itself is its author's choice."""
+    cls = type(model)
+    serializers = cls.__pydantic_decorators__.field_serializers.values()
+    serialized = {name for each in serializers for name in each.info.fields}
+    fields = dict(model)
+    for name, declared in cls.model_fields.items():
+        is_annotated = any(hasattr(each, "when_used") for each in declared.metadata)
+        if declared.exclude:
+            fields.pop(name, None)
+        elif is_annotated or not serialized.isdisjoint((name, "*")):
+            fields[name] = model.model_dump(mode="json", include={name})
+    return fields
 
 
 def _is_same_scalar(sent: object, read: object) -> bool:

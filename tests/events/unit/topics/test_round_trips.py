@@ -31,6 +31,8 @@ from coterie.errors import InvalidArgument, InvalidConfiguration
 from coterie.events import Avro, CloudEvents, Format, Json, Protobuf, Topic
 from coterie.testing import Cluster
 
+pytestmark = pytest.mark.ci
+
 REGISTRY = "http://registry.invalid"
 FORMATS = ["msgpack", "json", "cloudevents", "avro", "protobuf"]
 NOON = datetime(2026, 12, 1, 12, tzinfo=UTC)
@@ -294,6 +296,30 @@ async def test_a_refused_value_is_named_by_its_field(name: str, kind: Kind, valu
 async def test_a_value_may_become_its_declared_type(name: str) -> None:
     assert await sent(repeated(Kind(str, "string", "string", [""])), name, ("a", ID)) == ["a", str(ID)]
     assert await sent(Kind(PurePosixPath, "string", "string", [""]), name, "/a") == PurePosixPath("/a")
+
+
+@virtual
+async def test_what_a_model_chooses_not_to_write_is_no_loss() -> None:
+    class Payment(pydantic.BaseModel):
+        amount: float
+        pin: str = pydantic.Field("", exclude=True)
+
+        @pydantic.field_serializer("amount")
+        def in_cents(self, amount: float) -> float:
+            return round(amount, 2)
+
+    class Plain(Payment): ...
+
+    class Tipped(Payment):
+        tip: int
+
+    app = App("shop")
+    payments = Topic(app, "payments", Payment, format=Json())
+    async with Cluster(app):
+        await payments.publish(Payment(amount=1.234, pin="1234"))
+        await payments.publish(Plain(amount=1))
+        with pytest.raises(InvalidArgument, match="tip"):
+            await payments.publish(Tipped(amount=1, tip=2))
 
 
 @pytest.mark.parametrize("name", ["avro", "protobuf"])
