@@ -90,9 +90,9 @@ def test_json_and_its_schema_have_the_standard_values() -> None:
     codec = codec_for(Scan)
     assert codec.encode_json(Scan(pages=np.int8(2))) == b'{"source":"/in","pages":2}'
     assert codec.decode_json('{"source": "a"}') == Scan(Path("a"))
-    schemas = Schemas([Scan, np.float32])
+    schemas = Schemas([Scan, np.float32], [], for_protobuf=False)
     assert schemas.components["Scan"]["properties"]["source"] == {"type": "string", "default": "/in"}
-    assert schemas.of(np.float32) == {"type": "number"}
+    assert schemas.of_argument(np.float32) == {"type": "number"}
     for tp, text in ((Path, "1"), (np.uint8, "300")):
         with pytest.raises(InvalidArgument):
             codec_for(tp).decode_json(text)

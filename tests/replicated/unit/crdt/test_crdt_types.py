@@ -174,7 +174,7 @@ def test_a_value_travels_as_plain_data(tp: Any, plain: object, json: str) -> Non
     value, codec = Key(tp).put(plain).value, codec_for(tp)
     assert codec.encode_json(value).decode() == json
     assert codec.decode_json(json) == codec.decode(codec.encode(value)) == Key(tp).put(value).value == value
-    assert Schemas([tp]).of(tp)
+    assert Schemas([], [tp], for_protobuf=False).of_result(tp)
 
 
 def test_a_set_reads_like_a_frozenset_and_equal_elements_are_one() -> None:

@@ -106,7 +106,8 @@ def _check_not_overridden(options: Mapping[str, str], **parts: str) -> None:
     for name, part in parts.items():
         if part and options.get(name, unquote(part)) != unquote(part):
             raise InvalidConfiguration(
-                f"the URL's option {name} contradicts the rest of the URL, and clients differ in which wins",
+                f"the URL's option {name} contradicts the {name} that the rest of the URL gives or implies, "
+                "and clients differ in which wins",
                 hint="remove the option, and write postgresql://user:password@host:port/database",
             )
 
