@@ -516,9 +516,9 @@ def test_an_observer_logs_in_gets_no_buttons_and_is_told_when_the_node_hangs(
         page.goto(f"{shop.url()}/console#topics")
         page.get_by_label("Token").press_sequentially("wrong\n")
         expect(page.get_by_role("alert")).to_be_visible()
+        page.goto(f"{shop.url()}/login")  # The link is pasted into the open page.
         page.goto(shop.shell("coterie security login shop.py ada --role coterie-observer").strip())
         button(page, "Log in with this link").click()
-        page.get_by_role("link", name="console").first.click()
         expect(page.locator(".bottom")).to_contain_text("Read-only access")
         check_no_values(page, shop)
         for view in (*VIEWS, "topics"):

@@ -226,7 +226,7 @@ def test_a_refused_form_keeps_its_text_and_a_repeated_one_starts_one_run(page: P
     form = open_start(page, "recount")
     form.get_by_label("lines").fill("1.5")
     button(form, "Start").click()
-    expect(form.get_by_role("alert")).to_contain_text("lines")
+    expect(form.locator("label", has_text="lines").get_by_role("alert")).to_have_text("Enter a whole number.")
     expect(form.get_by_label("lines")).to_have_value("1.5")
     form.get_by_label("lines").fill("3")
     page.route("**/start_run", lose_first_answer)
@@ -384,3 +384,63 @@ def test_the_page_blames_the_right_code_and_offers_what_works(browser: Browser, 
         page.goto(f"#{address}")
         act(page, "Accept changes and retry")
         expect(status(page)).to_have_text("Done")
+
+
+def test_the_filter_box_finds_what_people_type_and_paste(page: Page) -> None:
+    scan, contract = "ingest/scan-0412.pdf", "ingest/contract-88.pdf"
+    typed = {
+        "task: ingest status:parked, failed": [scan, contract],
+        "OSError": [scan],
+        "task:ingest lang:fr": [contract],
+        "OSError: disk full": [scan],
+        'task:ingest name="contract-88.pdf", lang="fr", dpi=300': [contract],
+        "disk full": [scan],
+        "contract customer=acme": [],
+        "status:parked customer=acme": [contract],
+    }
+    page.goto("#runs")
+    for text, found in typed.items():
+        set_filter(page, text)
+        expect(listed(page).locator(".pick")).to_have_text(found)
+
+
+def test_back_returns_to_the_same_place_past_the_steps(page: Page) -> None:
+    page.set_viewport_size({"width": 1280, "height": 400})
+    page.goto("#runs")
+    expect(panel(page, "Error groups")).to_be_visible()
+    wait_loaded(page)
+    opener = listed(page).get_by_role("link", name="ingest/contract-88.pdf", exact=True)
+    opener.scroll_into_view_if_needed()
+    assert page.evaluate("scrollY") > 0
+    opener.focus()
+    top = opener.bounding_box()["y"]
+    opener.press("Enter")
+    for name in ("download", "index"):
+        page.locator(".step .pick", has_text=name).first.click()
+        expect(panel(page, "Chosen step").locator("h2")).to_contain_text(name)
+    page.go_back()
+    expect(opener).to_be_focused()
+    assert opener.bounding_box()["y"] == pytest.approx(top, abs=2)
+
+
+def test_a_form_keeps_line_breaks_and_an_error_links_to_its_run(page: Page, papers: Shop) -> None:
+    page.goto("#runs")
+    form = open_start(page, "translate")
+    form.get_by_label("text").first.fill("two\nlines")
+    form.get_by_label("Run id").fill("pasted")
+    form.get_by_label("text").first.press("Enter")
+    expect(status(page)).to_have_text("Failed")
+    assert papers.ask("count_runs", arguments={"text": "two\nlines"})["total"] == 1
+    page.goto("#errors?search=LookupError")
+    panel(page, "Logged errors").locator(".pick").first.click()
+    expect(fact(page, "Latest runs").get_by_role("link", name="translate/pasted")).to_be_visible()
+    button(page, "Change log level").click()
+    dialog = page.get_by_role("dialog")
+    dialog.get_by_label("Seconds").fill("-1")
+    expect(dialog.locator("label", has_text="Seconds").get_by_role("alert")).to_contain_text("It must be")
+    dialog.get_by_label("Seconds").fill("5")
+    dialog.get_by_label("Levels").fill("debgu")
+    with page.expect_response("**/set_log_level") as answer:
+        button(dialog, "Change log level").click()
+    assert answer.value.status == 400
+    expect(dialog.get_by_role("alert")).to_contain_text("the levels are")

@@ -191,6 +191,8 @@ class ErrorGroup(msgspec.Struct, frozen=True, kw_only=True):
     """The ids of the latest traces, newest first."""
     requests: tuple[str, ...] = ()
     """The ids of the latest requests, newest first."""
+    runs: tuple[str, ...] = ()
+    """The paths of the latest runs, newest first."""
 
 
 class ErrorGroups:
@@ -233,6 +235,7 @@ class ErrorGroups:
                 last=now,
                 traces=_latest(trace, old.traces if old else ()),
                 requests=_latest(request, old.requests if old else ()),
+                runs=_latest(getattr(record, "coterie_run", ""), old.runs if old else ()),
             )
             self.total += 1
             self._groups.pop(id_, None)

@@ -6,7 +6,7 @@ from typing import Annotated
 import msgspec
 
 from coterie._core.cluster.members import members_of
-from coterie._core.errors import InvalidArgument, NotFound, Outcome, Unavailable
+from coterie._core.errors import InvalidArgument, InvalidConfiguration, NotFound, Outcome, Unavailable
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.telemetry.logs import MAX_EXAMPLES, MAX_GROUPS, ErrorGroup, parse_levels
 
@@ -61,6 +61,7 @@ def _merged(parts: list[ErrorGroup]) -> ErrorGroup:
         first=min(each.first for each in parts),
         traces=tuple(dict.fromkeys(id_ for each in parts for id_ in each.traces))[:MAX_EXAMPLES],
         requests=tuple(dict.fromkeys(id_ for each in parts for id_ in each.requests)),
+        runs=tuple(dict.fromkeys(path for each in parts for path in each.runs))[:MAX_EXAMPLES],
     )
 
 
@@ -90,7 +91,11 @@ async def set_log_level(
     the change; the other nodes have still changed their levels.
     """
     change = LevelChange("" if levels == "reset" else levels, for_s)
-    if "coterie.audit" in parse_levels(change.levels):
+    try:
+        loggers = parse_levels(change.levels)
+    except InvalidConfiguration as error:
+        raise InvalidArgument(f"these are not log levels: {levels[:120]!r}", hint=error.hint) from None
+    if "coterie.audit" in loggers:
         raise InvalidArgument("the level of coterie.audit cannot change while a node runs")
     members = members_of(runtime)
     if not (chosen := [each for each in members if node in {"", each.name}]):

@@ -4,6 +4,7 @@
 import { ApiError, request } from "./api.js";
 import { closeDialog, isOpen, openDialog } from "./dialog.js";
 import { find, h, redraw } from "./dom.js";
+import { blames, fieldError, fieldMessage } from "./field_errors.js";
 import { number } from "./format.js";
 import { live, refresh } from "./live.js";
 import { about } from "./session.js";
@@ -13,7 +14,7 @@ import { button, command, footer, loaded, problem, prose, remark, withValue } fr
 /** @import { Action, Api } from "coterie-api" */
 /**
  * @typedef {object} Editor
- * @property {() => import("./dom.js").Content} draw
+ * @property {(error?: import("./field_errors.js").FieldError) => import("./dom.js").Content} draw
  * @property {(options: { masked: boolean }) => object} args The command is displayed with masked secrets.
  */
 /**
@@ -73,7 +74,7 @@ export function reasonField() {
 /** Say why an action failed, and warn if it may have taken effect. @param {ApiError} error */
 function failure(error) {
   return [
-    problem(error),
+    h("div", { class: fieldError(error) && "about-field" }, problem(error)),
     error.outcome === "unknown" && remark("It may have taken effect. Check before you try again."),
   ];
 }
@@ -125,11 +126,11 @@ export function confirm(label, name, initial, options) {
     busy = false;
     refresh();
     redraw();
-    if (error) find("dialog footer")?.scrollIntoView({ block: "nearest" });
+    if (error) find("dialog .refused, dialog footer")?.scrollIntoView({ block: "nearest" });
   }
 
-  /** @param {[string, string | undefined]} field */
-  function input([key, text]) {
+  /** @param {[string, string | undefined]} field @param {ReturnType<typeof fieldError>} refusal */
+  function input([key, text], refusal) {
     const numeric = typeof initial[key] === "number" || initial[key] === null;
     const oninput = withValue((value) => {
       typed[key] = value;
@@ -146,9 +147,10 @@ export function confirm(label, name, initial, options) {
     };
     return h(
       "label",
-      { key },
+      { key, class: blames(refusal, key) && "refused" },
       text,
       key === "value" ? h("textarea", { ...props, rows: 6 }) : h("input", props),
+      fieldMessage(refusal, key),
     );
   }
 
@@ -160,14 +162,17 @@ export function confirm(label, name, initial, options) {
     );
     pinned = answer.data?.pinned ?? {};
     const matches = answer.data?.pinned.expect;
+    const refusal = fieldError(answer.error ?? error);
     return h(
       "form",
       { onsubmit },
       h("h2", { id: "dialog-title" }, title ?? answer.data?.title ?? label),
-      loaded(answer, (general) => remark(prose(consequence ?? general.consequence))),
+      refusal && answer.error
+        ? failure(answer.error)
+        : loaded(answer, (general) => remark(prose(consequence ?? general.consequence))),
       matches !== undefined && h("p", { key: "matches" }, h("b", {}, `${number(Number(matches))} in all.`)),
-      editor?.draw(),
-      Object.entries(fields).map(input),
+      editor?.draw(refusal),
+      Object.entries(fields).map((field) => input(field, refusal)),
       reasonField(),
       answer.data && command(answer.data.command),
       error && failure(error),

@@ -1,22 +1,25 @@
 // Errors: what went wrong, how often, and where in the code?
 
 import { actionButton } from "./actions.js";
-import { h } from "./dom.js";
 import { moment, number, sum } from "./format.js";
 import { highlightTraceback } from "./highlight.js";
 import { live } from "./live.js";
-import { address, param } from "./route.js";
+import { param } from "./route.js";
+import { runLink } from "./run_table.js";
 import { cli } from "./session.js";
 import {
   block,
   code,
   facts,
+  filter,
   footer,
   heading,
   loaded,
   missingNodes,
+  notFound,
   padded,
   panel,
+  pick,
   row,
   table,
 } from "./widgets.js";
@@ -26,6 +29,7 @@ import {
 export function errors() {
   return loaded(live("errors", {}, { holdWhile: "tbody:hover" }), ({ groups, dropped, silent }) => {
     const chosen = groups.find(({ id }) => id === param("id"));
+    const search = filter("search", "Search the errors");
     const total = sum(groups, (group) => group.count);
     const fields = { levels: "Levels, such as info,coterie.workflows=debug", for_s: "Seconds" };
     return [
@@ -44,22 +48,29 @@ export function errors() {
             { fields },
           ),
         },
+        groups.length > 0 && padded(search),
         errorTable(groups),
         missingNodes(silent),
         footer(cli("logs errors")),
       ),
-      chosen && detail(chosen),
+      chosen ? detail(chosen) : param("id") && notFound("group of errors", "id"),
     ];
   });
 }
 
 /** @param {ErrorGroup[]} groups */
 function errorTable(groups) {
+  const wanted = param("search").toLowerCase();
+  const empty = wanted
+    ? "No logged error matches. Errors that the app declares or expects are not logged."
+    : "The nodes have logged no errors.";
   return table(
-    groups,
-    { key: ({ id }) => id, current: param("id"), empty: "The nodes have logged no errors." },
+    groups.filter(({ type, message, where }) =>
+      `${type}: ${message} ${where}`.toLowerCase().includes(wanted),
+    ),
+    { key: ({ id }) => id, current: param("id"), empty },
     [
-      ["Error", ({ id, type, logger }) => h("a.pick", { href: address("errors", { id }) }, type || logger)],
+      ["Error", ({ id, type, logger }) => pick({ id }, type || logger)],
       ["Message", (group) => group.message.slice(0, 200), "wrap"],
       ["Where", (group) => code(group.where), "wide"],
       ["Times", (group) => number(group.count), "numeric"],
@@ -69,7 +80,7 @@ function errorTable(groups) {
 }
 
 /** @param {ErrorGroup} group */
-function detail({ type, logger, message, first, last, nodes, traces, traceback }) {
+function detail({ type, logger, message, first, last, nodes, runs, traces, traceback }) {
   return panel(
     type || logger,
     { detail: true, note: `${moment(first)} to ${moment(last)}` },
@@ -79,6 +90,7 @@ function detail({ type, logger, message, first, last, nodes, traces, traceback }
         Nodes: Object.entries(nodes)
           .map(([node, n]) => `${node} (${number(n)})`)
           .join(", "),
+        "Latest runs": runs.length > 0 && row(runs.map(runLink)),
         Traces: traces.length > 0 && row(traces.map((id) => code(id))),
       }),
       traceback && block(highlightTraceback(traceback)),

@@ -1,6 +1,8 @@
 // The filter by which runs are listed, counted and changed. It is kept in the address, and typed in one box.
 
+import { request } from "./api.js";
 import { h } from "./dom.js";
+import { asWord, CONDITIONS, filterText, otherReadings, pairs, parseFilter } from "./filter_text.js";
 import { list } from "./format.js";
 import { live } from "./live.js";
 import { here, param } from "./route.js";
@@ -10,15 +12,7 @@ import { link, withValue } from "./widgets.js";
 /** @import { CountRunsArguments as RunFilter, Status } from "coterie-api" */
 /** @import { Params } from "./route.js" */
 
-/** The conditions that are typed as `task:ingest`. */
-const SIMPLE = ["status", "task", "queue", "error", "since", "until"];
-const CONDITIONS = [...SIMPLE, "argument", "attribute", "search"];
-/** The conditions that may be repeated. Of any other, the last one counts. @type {Record<string, string>} */
-const SEPARATORS = { status: ",", argument: ",", attribute: ",", search: " " };
 const PERIODS = { "": "Any time", "1h": "Last hour", "24h": "Last 24 h", "7d": "Last 7 days" };
-const WORD = /(?:"(?:[^"\\]|\\.)*"|\S)+/g;
-const QUOTED = /"((?:[^"\\]|\\.)*)"/g;
-const PAIR = /^[\w.-]+=/;
 
 export const hasFilter = () => CONDITIONS.some(param);
 /** A filter also finds children, so it shows them unfolded. */
@@ -30,17 +24,17 @@ export const filtered = (changes) => here({ ...changes, after: "" });
 const apply = (changes) => location.assign(filtered(changes));
 
 /** A wrong condition is passed on, because an action would touch more runs without it. @returns {RunFilter} */
-export function runFilter() {
+export function runFilter(valueOf = param) {
   return {
-    task: param("task"),
-    status: /** @type {Status[]} */ (param("status") ? param("status").split(",") : []),
-    queue: param("queue"),
-    error: param("error"),
-    arguments: Object.fromEntries(pairs(param("argument"))),
-    attributes: Object.fromEntries(pairs(param("attribute"))),
-    since: param("since"),
-    until: param("until"),
-    search: param("search"),
+    task: valueOf("task"),
+    status: /** @type {Status[]} */ (valueOf("status") ? valueOf("status").split(",") : []),
+    queue: valueOf("queue"),
+    error: valueOf("error"),
+    arguments: Object.fromEntries(pairs(valueOf("argument"))),
+    attributes: Object.fromEntries(pairs(valueOf("attribute"))),
+    since: valueOf("since"),
+    until: valueOf("until"),
+    search: valueOf("search"),
   };
 }
 
@@ -52,49 +46,26 @@ export function noMatches() {
   return ["No run matches.", parts.length > 0 && [" Did you mean ", link(filtered(meant), list(parts)), "?"]];
 }
 
-/** Parse `customer=42, country=AT`. @param {string} text */
-function pairs(text) {
-  if (!text) return [];
-  return text.split(/,(?=\s*[\w.-]+=)/).map((pair) => {
-    const [name, ...value] = pair.split("=");
-    return [name.trim(), value.join("=").trim()];
-  });
-}
-
-/** @param {string} text */
-const inQuotes = (text) => `"${text.replace(/["\\]/g, "\\$&")}"`;
-/** @param {string} text */
-const asWord = (text) => (/[\s"]/.test(text) ? inQuotes(text) : text);
-/** @param {string} word */
-const unquote = (word) => word.replace(QUOTED, (_, inner) => inner.replace(/\\(.)/g, "$1"));
-
-/** Return the filter in the address as it is typed. */
-export function filterText() {
-  const search = param("search");
-  const words = [
-    ...SIMPLE.filter(param).map((name) => `${name}:${asWord(param(name))}`),
-    ...pairs(param("argument")).map(([name, value]) => `${name}=${asWord(value)}`),
-    ...pairs(param("attribute")).map(([name, value]) => `attribute:${name}=${asWord(value)}`),
-    /[:=]/.test(search) ? inQuotes(search) : asWord(search),
-  ];
-  return words.filter(Boolean).join(" ");
-}
-
-/** The inverse of `filterText`. A word that is no condition is a part of an id. @param {string} text */
-function parseFilter(text) {
-  /** @type {Record<string, string[]>} */
-  const found = Object.fromEntries(CONDITIONS.map((name) => [name, []]));
-  for (const word of text.match(WORD) ?? []) {
-    const [, name, value] = /^(\w+):(.+)/.exec(word) ?? [];
-    if (CONDITIONS.includes(name)) found[name].push(name === "status" ? value.toLowerCase() : unquote(value));
-    else found[PAIR.test(word) ? "argument" : "search"].push(unquote(word));
+/** Apply a typed filter. If it finds nothing, but another reading of it does, that takes its place. @param {string} text */
+async function search(text) {
+  const filter = parseFilter(text);
+  apply(filter);
+  const shown = location.hash;
+  const others = otherReadings(filter).filter(({ argument }) => !argument || about().may_act);
+  if (!others.length || (await findsRuns(filter))) return;
+  for (const reading of others) {
+    const isMeant = await findsRuns(reading);
+    if (location.hash !== shown) return;
+    if (isMeant) return location.replace(filtered(reading));
   }
-  /** @param {[string, string[]]} condition */
-  const joined = ([name, values]) => [
-    name,
-    name in SEPARATORS ? values.join(SEPARATORS[name]) : values.at(-1),
-  ];
-  return Object.fromEntries(Object.entries(found).map(joined));
+}
+
+/** @param {import("./filter_text.js").Conditions} conditions */
+function findsRuns(conditions) {
+  return request("list_runs", { ...runFilter((name) => conditions[name] ?? ""), limit: 1 }).then(
+    ({ runs }) => runs.length > 0,
+    () => false,
+  );
 }
 
 /** The box applies on Enter, since half a condition is a wasted scan. */
@@ -102,7 +73,7 @@ export function filterBar() {
   /** @param {SubmitEvent & { target: HTMLFormElement }} event */
   function onsubmit(event) {
     event.preventDefault();
-    apply(parseFilter(event.target.filter.value));
+    search(event.target.filter.value);
   }
   const examples = ["id", "task:ingest", about().may_act && "customer=42", "error:KeyError", "queue:mail"];
   const box = h("input", {

@@ -18,8 +18,15 @@ const AREAS = {
   errors: { view: "errors", label: "See the error", parameter: "id" },
 };
 
+const BADGES = {
+  critical: badge("failed", "Critical"),
+  warning: badge("warning", "Warning"),
+  healing: badge("retrying", "Recovering"),
+};
+
 /** Return where a finding links to. @param {Finding} finding @returns {Partial<(typeof AREAS)[string]>} */
-function linkOf({ area }) {
+function linkOf({ area, check }) {
+  if (["queue_paused", "all_paused"].includes(check)) return { view: "queues", label: "See the queues" };
   const page = addedPages().find(({ areas }) => areas?.[area]);
   return page ? { view: page.name, ...page.areas?.[area] } : (AREAS[area] ?? {});
 }
@@ -46,7 +53,6 @@ const clauses = (summary) => /^(.*?)(?:[.:] |\.?$)(.*)/s.exec(summary)?.slice(1)
 function runsOf({ check, subjects }) {
   if (["runs_failing", "runs_unresolved"].includes(check)) return { status: "failed", task: subjects[0] };
   if (check === "parked_workflows") return { status: "parked" };
-  if (check === "queue_paused" || check === "all_paused") return { status: "queued", queue: subjects[0] };
   return null;
 }
 
@@ -54,14 +60,13 @@ function runsOf({ check, subjects }) {
 function item(finding) {
   const { check, subjects, summary, consequence } = finding;
   const { view, label, parameter } = linkOf(finding);
-  const urgent = isUrgent(finding);
   const [title, cause] = clauses(summary);
   const runs = runsOf(finding);
   const target = runs ?? { status: "", ...(parameter && { [parameter]: subjects[0] }) };
   return h(
     "li.finding",
     { key: `${check} ${subjects[0]}` },
-    urgent ? badge("warning", "Problem") : badge("retrying", "Recovering"),
+    BADGES[finding.urgency],
     h(
       "div.stack",
       {},

@@ -2,11 +2,13 @@
 // It writes JSON as text, so that no digit is rounded. The node checks the value, and says what is wrong.
 
 import { h, redraw } from "./dom.js";
+import { blames, fieldMessage } from "./field_errors.js";
 import { indentJson } from "./format.js";
 import { button, part } from "./widgets.js";
 
 /** @import { FormField } from "coterie-api" */
 /** @import { Content } from "./dom.js" */
+/** @import { FieldError } from "./field_errors.js" */
 
 const MASK = '"(secret)"';
 const JSON_NUMBER = String.raw`-?(0|[1-9]\d*)(\.\d+)?([eE][+\-]?\d+)?`;
@@ -15,6 +17,24 @@ const JSON_NUMBER = String.raw`-?(0|[1-9]\d*)(\.\d+)?([eE][+\-]?\d+)?`;
 const isCheckbox = (field) => field.kind === "boolean" && !field.is_nullable && field.default !== null;
 /** Show a JSON string without its quotes. @param {string} json */
 const unquoted = (json) => (json.startsWith('"') ? JSON.parse(json) : json);
+
+/** Complete a time as the filter reads it: `2027-01-31 09:00`, or only the day, is in UTC. @param {string} text */
+function fullTime(text) {
+  const parts = /^(\d{4}-\d\d-\d\d)(?:[T ](\d\d:\d\d)(:[\d.]+)?)? ?(Z|UTC|[+-]\d\d:?\d\d)?$/.exec(text);
+  if (!parts) return text;
+  const [, day, minute = "00:00", second, zone = second ? "" : "Z"] = parts;
+  return `${day}T${minute}${second ?? ":00"}${zone.replace("UTC", "Z")}`;
+}
+
+/** @param {FormField} field @param {string} text */
+const asText = ({ type }, text) => (type.split(" | ").includes("datetime") ? fullTime(text.trim()) : text);
+
+/** Enter submits the form, as in a field of one line. @param {KeyboardEvent & { target: HTMLTextAreaElement }} event */
+function submitOnEnter(event) {
+  if (event.key !== "Enter" || event.shiftKey || event.isComposing) return;
+  event.preventDefault();
+  event.target.form?.requestSubmit();
+}
 
 export class TypedForm {
   /** @type {Map<FormField, string>} */
@@ -43,12 +63,12 @@ export class TypedForm {
     }
     const text = this.#typed.get(field);
     if (text && masked && field.is_secret) return MASK;
-    if (text) return field.kind === "text" ? JSON.stringify(text) : text;
+    if (text) return field.kind === "text" ? JSON.stringify(asText(field, text)) : text;
     return field.is_required ? "null" : undefined;
   }
 
-  /** @param {string} title */
-  draw(title) {
+  /** @param {string} title @param {FieldError} [error] */
+  draw(title, error) {
     /** @param {string} label @param {() => string | undefined} json */
     const switchTo = (label, json) =>
       button(
@@ -68,7 +88,7 @@ export class TypedForm {
       );
     }
     const { root } = this;
-    const inputs = root.kind === "object" ? this.#parts(root, "") : [this.#input(root, root.name)];
+    const inputs = root.kind === "object" ? this.#parts(root, "", error) : [this.#input(root, root.name)];
     if (!inputs.length || root.kind === "none") return null;
     return part(
       title,
@@ -77,21 +97,24 @@ export class TypedForm {
     );
   }
 
-  /** @param {FormField} object @param {string} prefix @returns {Content[]} */
-  #parts(object, prefix) {
+  /** @param {FormField} object @param {string} prefix @param {FieldError} [error] @returns {Content[]} */
+  #parts(object, prefix, error) {
     return object.parts.flatMap((field) => {
       const path = prefix + field.name;
-      return field.kind === "object" ? this.#parts(field, `${path}.`) : [this.#input(field, path)];
+      return field.kind === "object"
+        ? this.#parts(field, `${path}.`, error)
+        : [this.#input(field, path, error)];
     });
   }
 
-  /** @param {FormField} field @param {string} path */
-  #input(field, path) {
+  /** @param {FormField} field @param {string} path @param {FieldError} [error] */
+  #input(field, path, error) {
     const required = field.is_required && !field.is_nullable;
     const star = required && h("span.error", { "aria-hidden": true }, " *");
     const type = field.type + (field.default === null ? "" : ` = ${field.default}`);
     const name = h("span", {}, path, star, " ", h("small", {}, type));
-    return h("label", { key: `${path} ${field.kind}` }, name, this.#control(field, required));
+    const props = { key: `${path} ${field.kind}`, class: blames(error, path) && "refused" };
+    return h("label", props, name, this.#control(field, required), fieldMessage(error, path));
   }
 
   /** @param {FormField} field @param {boolean} required */
@@ -115,6 +138,17 @@ export class TypedForm {
     const placeholder = hasDefault ? unquoted(field.default ?? "") : field.example;
     if (field.kind === "json")
       return jsonArea(value, set, { rows: 2, required, placeholder: placeholder || "JSON" });
+    // An `input` would drop the line breaks of pasted text.
+    if (field.kind === "text" && !field.is_secret && /^str\b/.test(field.type))
+      return h("textarea.text", {
+        value,
+        required,
+        placeholder,
+        oninput,
+        onkeydown: submitOnEnter,
+        rows: 1,
+        spellcheck: "false",
+      });
     return h("input", {
       value,
       required,

@@ -3,7 +3,7 @@
 const INTEGER = new Intl.NumberFormat("en", { maximumFractionDigits: 0 });
 const SMALL = new Intl.NumberFormat("en", { maximumSignificantDigits: 2 });
 const TIME = new Intl.DateTimeFormat("en-GB", { timeStyle: "medium" });
-const DAY = new Intl.DateTimeFormat("en-GB", { day: "numeric", month: "short" });
+const DATE = new Intl.DateTimeFormat("en-GB", { day: "numeric", month: "short", year: "numeric" });
 const LIST = new Intl.ListFormat("en-GB");
 
 /** @param {number} value */
@@ -38,8 +38,8 @@ export function duration(seconds) {
 /** Return a time of day, with its date unless that is today. @param {number | null | undefined} time */
 export function moment(time) {
   if (!time) return "–";
-  const day = DAY.format(time * 1000);
-  return (day === DAY.format() ? "" : `${day} `) + TIME.format(time * 1000);
+  const day = DATE.format(time * 1000);
+  return (day === DATE.format() ? "" : `${day} `) + TIME.format(time * 1000);
 }
 
 /** Return the time of day with milliseconds. @param {number} time */

@@ -29,8 +29,9 @@ function verdict({ data, error }) {
   if (error) return { Problems: badge("warning", "Unknown") }; // An old "None" must not outlive a failed check.
   if (!data) return {};
   const urgent = data.findings.filter(isUrgent).length;
+  const isCritical = data.findings.some(({ urgency }) => urgency === "critical");
   return {
-    Problems: alarm("warning", urgent) || badge("done", "None"),
+    Problems: alarm(isCritical ? "failed" : "warning", urgent) || badge("done", "None"),
     Recovering: alarm("retrying", data.findings.length - urgent) || null,
   };
 }

@@ -7,6 +7,7 @@ import { moment } from "./format.js";
 import { isDark, onKey, openHelp, openPalette, toggleFreeze, toggleTheme } from "./keys.js";
 import { live, refresh, trackQueries, updates } from "./live.js";
 import { loadPages } from "./pages.js";
+import { leavePlace } from "./places.js";
 import { pauseBanner } from "./queues.js";
 import { address, currentView, param } from "./route.js";
 import { startButton } from "./run_forms.js";
@@ -33,7 +34,7 @@ function page() {
       loaded(answer, () => null),
     );
   if (!currentView()) {
-    history.replaceState(null, "", address(firstView()));
+    history.replaceState(history.state, "", address(firstView()));
     shownPage = pageKey();
   }
   const view = views().find(({ name }) => name === currentView());
@@ -143,9 +144,12 @@ function drawSoon() {
 }
 
 function navigate() {
+  const isReturning = leavePlace();
   draw();
-  if (shownPage !== pageKey()) {
-    shownPage = pageKey();
+  const isNewPage = shownPage !== pageKey();
+  shownPage = pageKey();
+  if (isReturning) return;
+  if (isNewPage) {
     scrollTo(0, 0);
     find("main")?.focus({ preventScroll: true });
   } else {

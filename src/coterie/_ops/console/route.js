@@ -32,8 +32,15 @@ export function here(changes) {
 
 /** Change parameters without a new entry in the browser's history. @param {Params} changes */
 export function setParams(changes) {
-  history.replaceState(null, "", here(changes));
+  history.replaceState(history.state, "", here(changes));
   redraw();
+}
+
+/** Follow a link without a new entry in the history. @param {MouseEvent & { currentTarget: HTMLAnchorElement }} event */
+export function inPlace(event) {
+  if (event.ctrlKey || event.metaKey || event.shiftKey) return;
+  event.preventDefault();
+  location.replace(event.currentTarget.href);
 }
 
 /** Return the address of a run's page. @param {string} run */

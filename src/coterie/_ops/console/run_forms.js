@@ -20,8 +20,8 @@ class FormChoice {
     this.chosen = this.options.find(({ name }) => name === preferred) ?? this.options[0];
   }
 
-  /** @param {string} label @param {string} title */
-  draw(label, title) {
+  /** @param {string} label @param {string} title @param {import("./field_errors.js").FieldError} [error] */
+  draw(label, title, error) {
     const { name, doc, form } = this.chosen;
     const onchange = withValue((value) => {
       this.chosen = this.options.find((each) => each.name === value) ?? this.chosen;
@@ -30,7 +30,7 @@ class FormChoice {
     const options = this.options.map((each) => h("option", { value: each.name }, each.name));
     return [
       h("label", { key: label }, label, h("select", { value: name, onchange }, options)),
-      h("div.stack", { key: name }, doc && remark(prose(doc)), form.draw(title)),
+      h("div.stack", { key: name }, doc && remark(prose(doc)), form.draw(title, error)),
     ];
   }
 }
@@ -68,12 +68,17 @@ function openStart({ starts }) {
       redraw();
     });
     const element = name === "attributes" ? "textarea" : "input";
-    return h("label", { key: name }, label, h(element, { oninput, placeholder, autocomplete: "off" }));
+    return h(
+      "label",
+      { key: name },
+      label,
+      h(element, { value: typed[name], oninput, placeholder, autocomplete: "off" }),
+    );
   }
   /** @type {import("./actions.js").Editor} */
   const editor = {
-    draw: () => [
-      choice.draw("Task", "Arguments"),
+    draw: (error) => [
+      choice.draw("Task", "Arguments", error),
       field("id", "Run id", "Random"),
       field("key", "Key in its queue", "None"),
       field("attributes", "Attributes", "name=value, one on each line"),
@@ -104,7 +109,7 @@ export function signalButton(run, awaited, primary) {
     const choice = new FormChoice(forms, "");
     /** @type {import("./actions.js").Editor} */
     const editor = {
-      draw: () => choice.draw("Signal", "Value"),
+      draw: (error) => choice.draw("Signal", "Value", error),
       args: (how) => ({
         name: choice.chosen.name,
         value: choice.chosen.form.toJson(how),

@@ -75,7 +75,12 @@ function rows(run, depth, options) {
       h("div", {}, name(run, depth), canUnfold && foldButton(run)),
       hasError && h("div.narrow", {}, line(what)),
     ),
-    h("td.wide", { title: run.note ?? run.last_error }, line(what), !depth && more && line(faint(more))),
+    h(
+      "td.detail.wide",
+      { title: run.note ?? run.last_error },
+      line(what),
+      !depth && more && line(faint(more)),
+    ),
     h("td.numeric.wide", {}, attempts(run)),
     h("td.numeric.faint", { title: moment(run.started) }, duration(about().time - run.started)),
     h("td.numeric.wide", {}, run.running_s !== null && duration(run.running_s)),

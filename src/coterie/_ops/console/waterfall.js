@@ -3,7 +3,7 @@
 import { find, h, redraw } from "./dom.js";
 import { count, duration, exactMoment, moment, number, parseJson, toJson } from "./format.js";
 import { highlightError } from "./highlight.js";
-import { here, param, runAddress } from "./route.js";
+import { here, inPlace, param, runAddress } from "./route.js";
 import { TimeScale } from "./time_scale.js";
 import { code, faint, filter, icon, line, panel, remark, tag } from "./widgets.js";
 
@@ -136,7 +136,12 @@ function cells(step, values, scale) {
     {},
     h("span.position", {}, position),
     icon(look),
-    h("a.pick", { href: here({ step: step.key }) }, name, h("span.unseen", {}, `, ${word}`)),
+    h(
+      "a.pick",
+      { href: here({ step: step.key }), onclick: inPlace },
+      name,
+      h("span.unseen", {}, `, ${word}`),
+    ),
     step.child && h("a.tag", { href: runAddress(step.child), title: step.child }, "child", icon("external")),
     tags.map((each) => each && tag(each)),
     values?.arguments && line(code(asCall(values.arguments))),

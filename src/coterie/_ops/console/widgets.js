@@ -180,7 +180,7 @@ export function meter(part, whole) {
 
 /**
  * A column is a heading, a function that draws a cell, and classes: `numeric` aligns right, `wrap` breaks
- * lines, `wide` is left out on phones, and `controls` shows the heading to screen readers only.
+ * lines, and `controls` shows the heading to screen readers only. On phones, each row becomes a card.
  * @template T
  * @param {T[]} rows
  * @param {{ key: (row: T) => string | number, current?: string, empty?: Content }} options
@@ -191,7 +191,9 @@ export function table(rows, { key, current, empty }, wanted) {
   const columns = wanted.filter((column) => column !== false);
   const head = columns.map(([heading, , classes]) => h("th", { class: classes }, h("span", {}, heading)));
   const body = rows.map((each) => {
-    const cells = columns.map(([, cell, classes]) => h("td", { class: classes }, cell(each)));
+    const cells = columns.map(([label, cell, classes]) =>
+      h("td", { class: classes, "data-label": label }, cell(each)),
+    );
     return h("tr", { key: key(each), "aria-current": key(each) === current || null }, cells);
   });
   return h(

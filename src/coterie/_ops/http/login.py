@@ -21,15 +21,21 @@ LOGIN_PATHS = _PAGE, _LINK, _LOGOUT = "/login", "/login/link", "/logout"
 _FORM = Template(
     style="body { max-width: 480px; padding-top: 20vh; } p { margin: 16px 0; } button { padding: 6px 16px; }",
     script="""
-const link = location.hash.slice(1), find = (id) => document.getElementById(id);
-history.replaceState(null, "", location.pathname);
+const find = (id) => document.getElementById(id);
+function offerLink() {
+  const link = location.hash.slice(1);
+  history.replaceState(null, "", location.pathname);
+  find("error").textContent = "";
+  find("in").hidden = !link;
+  find("in").onclick = () => post("login/link", {Authorization: "Bearer " + link});
+}
 async function post(path, headers) {
   const response = await fetch(path, {method: "POST", headers});
-  if (response.ok) location.replace(find("in").value);
+  if (response.ok) location.replace(response.headers.get("location") ?? "login");
   else find("error").textContent = (await response.json()).detail;
 }
-find("in").hidden = !link;
-find("in").onclick = () => post("login/link", {Authorization: "Bearer " + link});
+offerLink();
+addEventListener("hashchange", offerLink);
 find("out")?.addEventListener("click", () => post("logout", {}));
 """,
 )
@@ -43,7 +49,7 @@ class Login:
         self.sessions: ApiKeys = ApiKeys(runtime, "session")
         self._runtime = runtime
         self._session_s = config.session_s
-        self._home = "console/" if config.has_console_login else "./"
+        self._has_console = runtime.node is not None and config.console is not False
         self.routes: dict[str, tuple[str, Callable[[Exchange], Awaitable[None]]]] = {
             _PAGE: ("GET", self._form),
             _LINK: ("POST", self._use_link),
@@ -61,7 +67,7 @@ class Login:
             await exchange.answer_other_method(method.encode())
 
     async def _form(self, exchange: Exchange) -> None:
-        parts = [element("button", "Log in with this link", id="in", value=self._home)]
+        parts = [element("button", "Log in with this link", id="in")]
         if cookie(exchange.headers, SESSION):
             parts.append(element("button", "Log out", id="out"))
         parts.append(
@@ -80,7 +86,8 @@ class Login:
         who = link.principal
         _set_cookie(exchange, await self.sessions.create(who, self._session_s), self._session_s)
         self._audit.action(str(who), "log in", "gateway")
-        await exchange.respond(204, [], b"")
+        sees_console = self._has_console and not self._runtime.app.authorizer.admit(who, "view", "console")
+        await exchange.respond(204, [(b"location", b"console/" if sees_console else b"./")], b"")
 
     async def _log_out(self, exchange: Exchange) -> None:
         with suppress(PermissionDenied):

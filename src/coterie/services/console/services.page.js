@@ -5,6 +5,7 @@ import { TypedForm } from "./form.js";
 import { capitalize, duration, list, number, percent, sum } from "./format.js";
 import { live } from "./live.js";
 import { ratesPanel } from "./rates.js";
+import { address } from "./route.js";
 import { about } from "./session.js";
 import { trafficPanel } from "./traffic.js";
 import {
@@ -15,6 +16,7 @@ import {
   emptyPage,
   heading,
   jsonBlock,
+  link,
   loaded,
   missingNodes,
   notFound,
@@ -56,7 +58,7 @@ function services() {
         table(rows, { key: ({ method }) => method, current: chosen?.method }, [
           ["Method", ({ method }) => pick({ method }, method), "wrap"],
           ["Calls/s", ({ red }) => number(red?.per_s ?? 0), "numeric"],
-          ["Failed", ({ red }) => (red?.per_s ? percent(red.errors_per_s, red.per_s) : "–"), "numeric"],
+          ["Failed", ({ method, red }) => (red?.per_s ? failures(method, red) : "–"), "numeric"],
           ["Median", ({ red }) => duration(red?.p50_s), "numeric wide"],
           ["p99", ({ red }) => duration(red?.p99_s), "numeric"],
         ]),
@@ -67,6 +69,12 @@ function services() {
       panel("Circuit breakers", {}, loaded(breakers, breakerTable)),
     ];
   });
+}
+
+/** @param {string} method @param {{ per_s: number, errors_per_s: number }} red */
+function failures(method, { per_s, errors_per_s }) {
+  const share = percent(errors_per_s, per_s);
+  return errors_per_s ? link(address("errors", { search: method }), share) : share;
 }
 
 /** @param {Breakers} [found] */
@@ -92,7 +100,7 @@ function callPanel({ method, signature, doc, form, streaming }) {
   const own = call;
   /** @type {import("./actions.js").Editor} */
   const editor = {
-    draw: () => own.form.draw("Arguments"),
+    draw: (error) => own.form.draw("Arguments", error),
     args: (how) => ({ arguments: own.form.toJson(how) }),
   };
   const done = (/** @type {CallResult} */ reply) => (own.reply = reply);
