@@ -2,7 +2,7 @@
 
     coterie up examples/busy_shop.py --zones a,b,c
 
-About once in two minutes a receipt becomes a dead letter, and the delivery of an order is parked. Replay the
+About once a minute a receipt becomes a dead letter, and the delivery of an order is parked. Replay the
 one and retry the other: a second try almost always works. For more customers:
 
     coterie maps put examples/busy_shop.py traffic orders_per_s 20
@@ -10,7 +10,6 @@ one and retry the other: a second try almost always works. For more customers:
 
 import asyncio
 import random
-import time
 from contextlib import suppress
 
 from shop import Order, app, paid, shop
@@ -22,7 +21,6 @@ PRICES = {"tea": 450, "coffee": 890, "cocoa": 520, "sugar": 120, "milk": 140}
 
 
 traffic = app.map("traffic", int)
-mishaps = app.map("mishaps", bool)
 
 
 @service(app)
@@ -35,7 +33,16 @@ class Prices:
         return PRICES[sku]
 
 
-prices = quorum(client(app, Prices), 2, of=3)
+prices = client(app, Prices)
+agreed_prices = quorum(prices, 2, of=3)
+
+
+async def price_of(sku: str) -> int:
+    """Return the price that two nodes agree on or, if there is only one node, its own."""
+    try:
+        return await agreed_prices.of(sku)
+    except CoterieError:
+        return await prices.of(sku)
 
 
 async def visit() -> None:
@@ -43,7 +50,7 @@ async def visit() -> None:
     await asyncio.sleep(random.random())
     sku, quantity = random.choice(list(PRICES)), random.randint(1, 3)
     with suppress(CoterieError):  # The customer leaves.
-        amount = quantity * await prices.of(sku) if random.randrange(30) else 0
+        amount = quantity * await price_of(sku) if random.randrange(30) else 0
         await shop.buy(Order(f"web-{random.getrandbits(40):010x}", sku, quantity, amount))
 
 
@@ -70,18 +77,10 @@ async def refill() -> None:
                 await shop.restock(sku, 400)
 
 
-async def unlucky(kind: str) -> bool:
-    """Return true for the first attempt of this kind in each period of two minutes."""
-    key = f"{kind}-{int(time.time()) // 120}"
-    with suppress(CoterieError):
-        return not await mishaps.get(key) and bool(await mishaps.put(key, True, expect=0))
-    return False
-
-
 @paid.subscribe(group="receipts", start="latest", retry=Retry(attempts=1))
 async def mail_receipt(order: Order) -> None:
     """Stands for a mail server."""
-    if await unlucky("mail"):
+    if random.random() < 1 / 200:
         raise ValueError(f"the mail server rejected the receipt for {order.id}")
 
 
@@ -92,7 +91,7 @@ async def pack(order: Order) -> None:
 
 async def book_courier(order: Order) -> str:
     """Return a tracking number."""
-    if await unlucky("courier"):
+    if random.random() < 1 / 60:
         raise ConnectionError("the courier's API does not answer")
     return f"track-{order.id}"
 

@@ -1,5 +1,6 @@
 """The shop's views. None of them contacts the engine."""
 
+from django.contrib import admin
 from django.db import transaction
 from django.http import HttpRequest, HttpResponse, HttpResponseNotAllowed, JsonResponse
 from django.shortcuts import get_object_or_404
@@ -34,6 +35,7 @@ def show(_request: HttpRequest, order_id: int) -> JsonResponse:
 
 
 urlpatterns = [
+    path("admin/", admin.site.urls),
     path("orders", place),
     path("orders/<int:order_id>", show),
     path("orders/<int:order_id>/payment", pay),
