@@ -9,8 +9,8 @@ from coterie._core.kernel.runtime import Runtime
 from coterie._core.ports.store import Entry, version_of
 from coterie._core.storage.reading import read_all
 from coterie._ops.admin.registry import Cli, action, find_declared, query
-from coterie._ops.admin.values import Limit, json_of, shown
-from coterie.errors import Conflict, NotFound
+from coterie._ops.admin.values import Limit, Undecodable, json_of, shown, undecodable_entry
+from coterie.errors import Conflict, CorruptData, NotFound
 
 from .doctor import ReminderSummary, find_reminders
 from .node_requests import ACTIVATIONS, ACTORS, EDITED, ActiveActor, NodeActors
@@ -49,10 +49,11 @@ class ActorDetail(msgspec.Struct, frozen=True):
     node: str
     active: bool
     state: str | None
-    """The actor's saved state as JSON, or None if the state must not be shown."""
+    """The actor's saved state as JSON, or None if it is `undecodable` or too large to show."""
     version: int
     reminders: list[ReminderSummary]
     """The actor's first 100 reminders."""
+    undecodable: Undecodable | None = None
 
 
 @query("actors list")
@@ -93,15 +94,26 @@ async def actor(runtime: Runtime, name: str, key: str) -> ActorDetail:
     store = runtime.ports.store
     spec._checked_key(key)
     partition = partition_of(key)
-    states = spec._states
     owner = await store.get(group_keys(runtime.app.name).owner(spec._keys.unit, partition))
     node = next((each.name for each in members_of(runtime) if owner and each.id.encode() == owner.value), "")
     entry = await store.get(spec._keys.states + key)
-    text = json_of(states._codec, states.type() if entry is None else states._decode(entry))
-    state = shown(runtime, text)
+    state, undecodable = _state_of(runtime, spec, entry)
     active = bool(await _active(runtime, name, key, 1))
     found = await find_reminders(runtime, spec, spec._keys.reminder(key), 100, failing=False)
-    return ActorDetail(name, key, partition, node, active, state, version_of(entry), found)
+    return ActorDetail(name, key, partition, node, active, state, version_of(entry), found, undecodable)
+
+
+def _state_of(
+    runtime: Runtime, spec: ActorSpec, entry: Entry | None
+) -> tuple[str | None, Undecodable | None]:
+    states = spec._states
+    if entry is None:
+        return shown(runtime, json_of(states._codec, states.type())), None
+    try:
+        state = states._decode(entry)
+    except CorruptData as error:
+        return None, undecodable_entry(runtime, states._codec, entry, error)
+    return shown(runtime, json_of(states._codec, state)), None
 
 
 @query("actors reminders", data=True)

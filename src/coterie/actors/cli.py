@@ -52,7 +52,10 @@ def show(found: ActorDetail, _: SimpleNamespace) -> None:
     """Print an actor's node, saved state and reminders."""
     where = f"partition {found.partition}, which {found.node or 'no node'} owns"
     echo(f"{found.type}[{found.key}] is {'active' if found.active else 'not active'}. It is in {where}.")
-    if found.version:
+    if found.undecodable is not None:
+        echo(f"The state cannot be decoded: {found.undecodable.reason}")
+        echo(f"Stored at version {found.version}: {found.undecodable.raw}")
+    elif found.version:
         echo(f"State at version {found.version}: {found.state}")
     else:
         echo("It has no saved state.")

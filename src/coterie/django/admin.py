@@ -81,4 +81,4 @@ class ScheduleAdmin(_EngineAdmin):
     def content(self, request: HttpRequest) -> tuple[str, Mapping[str, object]]:
         from .admin_pages import schedules_page
 
-        return schedules_page()
+        return schedules_page(request)

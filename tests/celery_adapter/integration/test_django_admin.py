@@ -227,3 +227,28 @@ def retry_one_group(page: Page, size: int) -> None:
     assert count(page, "status=queued") == 200
     page.get_by_role("button", name="Continue").click()
     expect(page.get_by_role("status")).to_have_text(f"Finished. Retried {size:,} of {size:,}. 0 refused.")
+
+
+PAGES_IN_TOKYO = """
+from datetime import UTC, datetime
+from django.contrib.auth.models import User
+from django.test import Client, override_settings
+from library.tasks import lend
+
+lend.options(id="1", at=datetime(2036, 1, 1, tzinfo=UTC)).sync.start("Emma")
+client = Client()
+client.force_login(User.objects.create_superuser("root"))
+with override_settings(TIME_ZONE="Asia/Tokyo", ALLOWED_HOSTS=["*"]):
+    print(client.get("/admin/coterie/run/?run=lend/1").text)
+    print(client.get("/admin/coterie/schedule/?search=<none>").text)
+"""
+
+
+@pytest.mark.nightly
+def test_a_sentence_has_the_time_zone_of_the_project_and_schedules_have_a_search(tmp_path: Path) -> None:
+    site = Site(tmp_path)
+    site.manage("migrate")
+    pages = site.manage("shell", "-c", PAGES_IN_TOKYO)
+    assert "is scheduled for 2036-01-01 09:00:00 JST" in pages
+    assert "No schedule matches." in pages
+    assert "<none>" not in pages

@@ -2,6 +2,7 @@
 
 import signal
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -10,6 +11,8 @@ from celery_adapter.integration.workers import imported_shop, kill, started_work
 
 from coterie._core.ports.context import current
 from coterie._core.runs.client import Runs
+from coterie._ops.admin.run_changes import cancel_runs
+from coterie._ops.admin.run_details import show_run
 from coterie._ops.admin.runs import list_runs
 from coterie._ops.admin.workers import list_workers
 from coterie._ops.doctor.doctor import doctor
@@ -87,3 +90,19 @@ def test_a_worker_that_hangs_or_dies_is_reported_under_its_own_name(shop: Any) -
         kill(worker.main, *worker.main.children())
         assert until(lambda: advice(shop, "node_dead")) == restart
         until(lambda: silent() == [worker.name])
+
+
+@pytest.mark.nightly
+def test_the_page_of_a_cancelled_task_says_that_a_thread_cannot_be_stopped(shop: Any) -> None:
+    with started_worker(shop, "--pool=threads") as worker:
+        try:
+            shop.nap.delay("napping")
+            until(lambda: shop.lines("napping"))
+            path = ask(shop, list_runs).runs[0].run
+            show = partial(show_run, run=path)
+            assert "cannot stop a task" in ask(shop, show).choices[0].effect
+            ask(shop, partial(cancel_runs, paths=(path,)))
+            until(lambda: ask(shop, show).status == "cancelled")
+            assert "cannot stop a task" in ask(shop, show).story
+        finally:
+            kill(worker.main, *worker.main.children())

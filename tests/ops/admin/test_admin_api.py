@@ -41,7 +41,7 @@ async def test_maps() -> None:
         for key in "abc":
             version = (await api("put_entry", name="stock", key=key, value=str(2**60 + 1)))["result"]
         assert (await api("scan_map", name="stock", limit=2))["more"]
-        last = {"key": "c", "value": str(2**60 + 1), "version": version}
+        last = {"key": "c", "value": str(2**60 + 1), "version": version, "undecodable": None}
         assert await api("scan_map", name="stock", after="b") == {"entries": [last], "more": False}
         assert (await api.post("delete_entry", name="stock", key="c", expect=version - 1)).status_code == 409
         await api("delete_entry/preview", name="stock", key="c")

@@ -9,15 +9,16 @@ from typing import Annotated, Any
 import msgspec
 
 from coterie._core.codec import UNENCODABLE, codec_for, type_name
-from coterie._core.errors import InvalidArgument
+from coterie._core.errors import CorruptData, InvalidArgument
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.maps import StrongMap
 from coterie._core.maps.binding import binding_of
 from coterie._core.maps.kinds import Map, maps_of
+from coterie._core.ports.store import Entry
 
 from .masking import refuse_mask
 from .registry import Cli, Columns, action, find_declared, query
-from .values import Json, Limit, json_of, shown
+from .values import Json, Limit, Undecodable, json_of, shown, undecodable_entry
 
 
 class MapSummary(msgspec.Struct, frozen=True):
@@ -29,11 +30,12 @@ class MapSummary(msgspec.Struct, frozen=True):
 
 
 class MapEntry(msgspec.Struct, frozen=True):
-    """A map entry. `value` is JSON, or None if it is too large to show: see `values.shown`."""
+    """A map entry. `value` is JSON, or None if it is `undecodable` or too large: see `values.shown`."""
 
     key: str
     value: str | None
     version: int
+    undecodable: Undecodable | None = None
 
 
 class MapPage(msgspec.Struct, frozen=True):
@@ -92,14 +94,21 @@ async def scan_map(
     start = binding.locate_prefix(prefix)
     last = after and binding.prefix + after
     more = True
-    while more and len(entries) <= limit:  # A page may be cut short, or hold unreadable entries.
+    while more and len(entries) <= limit:  # A page may be cut short, or hold expired entries.
         page = await binding.store.scan(start, after=last, limit=limit + 1)
-        for entry, value in found._readable(await binding.all_unexpired(page.entries)):
-            text = shown(runtime, json_of(found._codec, value))
-            entries.append(MapEntry(entry.key.removeprefix(binding.prefix), text, entry.version))
+        for entry in await binding.all_unexpired(page.entries):
+            entries.append(_row(runtime, found, entry.key.removeprefix(binding.prefix), entry))
         if more := page.more:
             last = page.entries[-1].key
     return MapPage(entries[:limit], len(entries) > limit)
+
+
+def _row(runtime: Runtime, found: StrongMap[Any], key: str, entry: Entry) -> MapEntry:
+    try:
+        value = found._decode(entry)
+    except CorruptData as error:
+        return MapEntry(key, None, entry.version, undecodable_entry(runtime, found._codec, entry, error))
+    return MapEntry(key, shown(runtime, json_of(found._codec, value)), entry.version)
 
 
 @action(
@@ -138,8 +147,9 @@ async def put_entry(
     if not isinstance(found, StrongMap):
         await found.put(key, new)
         return 0
-    if expect and (old := await found.get_item(key)) is not None:
-        new = _with_untouched_parts(old.value, new)
+    with suppress(CorruptData):  # The edit may be what repairs the entry.
+        if expect and (old := await found.get_item(key)) is not None:
+            new = _with_untouched_parts(old.value, new)
     version = await found.put(key, new, expect=expect, ttl_s="keep" if expect and ttl_s is None else ttl_s)
     await _run_after_edit_hook(runtime, name, key)
     return version

@@ -14,14 +14,14 @@ from coterie._core.runs.mailbox import read_mailbox
 from coterie._core.runs.ready_queues import EXTERNAL
 from coterie._core.runs.search import checked_filter, find_runs
 from coterie._core.runs.stalls import find_hang, has_stalled_step, read_stalls
-from coterie._core.runs.state import ENDED, PENDING, RunRecord, Status
+from coterie._core.runs.state import ENDED, RunRecord, Status
 from coterie._core.tasks.block import definitions_of
 from coterie._core.tasks.recovery import StoredReply, check_retry, has_acceptable_changes
 from coterie._core.tasks.task import TaskDefinition
 from coterie._core.telemetry.logs import redact
 
 from .registry import query
-from .runs import FilterOptions, filter_in, runs_of
+from .runs import CELERY_MAY_RUN_ON, FilterOptions, filter_in, repaired_child, runs_of
 from .timeline import Inspection, TimelineStep, inspect_run
 
 
@@ -120,7 +120,7 @@ async def _ways_forward(runs: Runs, inspected: Inspection) -> list[RunAction]:
     may_differ = run.status is Status.PARKED and inspected.replayed.problem
     if may_differ and await has_acceptable_changes(runs, run.path):  # A plain retry would park it again.
         actions.append(_ACCEPT_CHANGES)
-    elif run.status is Status.PARKED and (child := _repaired_child(inspected)):
+    elif child := await repaired_child(runs, run):
         actions.append(RunAction("retry", f"its child {child} is no longer parked, so let it continue too"))
     elif run.status in {Status.PARKED, Status.FAILED}:
         point = _retry_point(inspected) if run.status is Status.PARKED else ""
@@ -157,15 +157,6 @@ async def check_unanswered(runs: Runs, path: str, name: str, wait: str) -> None:
             f"this wait of {path} for {name!r} has been answered or has ended, so nothing was sent",
             hint="look at the run again",
         )
-
-
-def _repaired_child(inspected: Inspection) -> str | None:
-    """Return the child that has parked a run, if it has continued since."""
-    for step in inspected.steps:
-        has_continued = step.child_status in {Status.DONE, Status.RUNNING, *PENDING}
-        if step.is_open and has_continued and f"{step.child} is parked" in inspected.run.outcome.error:
-            return step.child
-    return None
 
 
 def undone_by_cancel(inspected: Inspection) -> list[str]:
@@ -236,6 +227,8 @@ async def _ways_out(runs: Runs, inspected: Inspection) -> list[RunAction]:
             RunAction("cancel", f"give up the step that waits, and {then}", option="interrupt"),
             terminate,
         ]
+    if run.routing.pool == EXTERNAL and run.status is Status.RUNNING and not run.is_being_undone:
+        return [RunAction("cancel", f"end the run. {CELERY_MAY_RUN_ON}")]
     if not run.is_being_undone:
         return [RunAction("cancel", then if undo else "end it; there is nothing to undo")]
     open_steps = [each.step for each in inspected.steps if _may_be_given_up(each)]

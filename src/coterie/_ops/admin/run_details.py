@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping
 from contextlib import suppress
+from datetime import UTC, tzinfo
 from typing import Any, NamedTuple
 
 import msgspec
@@ -33,8 +34,8 @@ from coterie._core.telemetry.tracing import ids_in
 from .masking import masked
 from .registry import query
 from .run_advice import RunAction, actions_for, open_calls, undone_by_cancel
-from .runs import RunSummary, notes_of, runs_of, summarize
-from .text import moment, span
+from .runs import RunSummary, backoff_note, notes_of, runs_of, summarize
+from .text import moment_in, span
 from .timeline import Inspection, TimelineStep, find_stopped_step, inspect_run, read_attempts
 from .values import masked_json, plain_stored, shown
 
@@ -93,6 +94,11 @@ class RunValues(msgspec.Struct, frozen=True):
 @query("runs show")
 async def show_run(runtime: Runtime, run: str) -> RunDetail:
     """Return a run with its steps. This replays the body to find the next steps, but executes no step."""
+    return await describe_run(runtime, run, UTC)
+
+
+async def describe_run(runtime: Runtime, run: str, zone: tzinfo) -> RunDetail:
+    """Like `show_run`, with the times of the story in `zone`."""
     runs = runs_of(runtime)
     try:
         inspected = await inspect_run(runs, run)
@@ -108,7 +114,7 @@ async def show_run(runtime: Runtime, run: str) -> RunDetail:
     trace_id = ids_in(record.request.context).trace_id or None
     return RunDetail(
         **msgspec.structs.asdict(summary),
-        story=_story(inspected, summary, runs.clock.time()),
+        story=_story(inspected, summary, runs.clock.time(), zone),
         choices=advice.actions,
         retry_refusal=advice.retry_refusal,
         see_run=advice.see_run,
@@ -161,17 +167,18 @@ def _traceback(inspected: Inspection) -> str | None:
     return next((redact(each) for each in candidates if each), None)
 
 
-def _whereabouts(run: RunRecord) -> str:
+def _whereabouts(run: RunRecord, wakes: str) -> str:
     if run.status is Status.RUNNING:
         return f"is running on {run.ownership.node}"
-    return f"sleeps until {moment(run.wait.wake_at)}"
+    return f"sleeps until {wakes}"
 
 
-def _story(inspected: Inspection, summary: RunSummary, now: float) -> str:
+def _story(inspected: Inspection, summary: RunSummary, now: float, zone: tzinfo) -> str:
     """Return a sentence about a run's state."""
     run, _, replayed, steps, _ = inspected
     delay = inspected.delay
     note = summary.note or ""
+    wakes = moment_in(zone, run.wait.wake_at)
     if summary.wait is not None:
         return note
     if run.status is Status.PARKED:
@@ -179,26 +186,28 @@ def _story(inspected: Inspection, summary: RunSummary, now: float) -> str:
     if run.status is Status.DONE:
         return f"succeeded after {span(run.outcome.ended - run.request.created)}."
     if run.status is Status.RETRYING:
-        return f"is retrying, with attempt {run.progress.attempts} at {moment(run.wait.wake_at)}: {note}"
+        return f"is retrying, with attempt {run.progress.attempts} at {wakes}: {note}"
     if run.has_ended and not run.outcome.error:
         ended = "has failed" if run.status is Status.FAILED else "was cancelled"
         undone = ", and its steps were undone" if any(each.state == "undone" for each in steps) else ""
-        return f"{ended}{undone}: {note}"
+        caveat = f". {summary.caveat}" if summary.caveat else ""
+        return f"{ended}{undone}: {note}{caveat}"
     if delay is not None:
-        state = note or _whereabouts(run)
-        return f"{state}. It waits at attempt {delay.attempt}, because {redact(delay.reason)}"
+        backoff = backoff_note(delay)
+        state = note if note not in {"", backoff} else _whereabouts(run, wakes)
+        return f"{state}. It {backoff}"
     if note:
         return note
     remote_run = next((step.remote_run for step in steps if step.state == "waits" and step.remote_run), None)
     if remote_run is not None:
         return f"waits for {remote_run}."
     if run.status is Status.SCHEDULED:
-        return f"is scheduled for {moment(run.wait.wake_at)}, in {span(run.wait.wake_at - now)}."
+        return f"is scheduled for {wakes}, in {span(run.wait.wake_at - now)}."
     if run.status is Status.RUNNING:
         return f"is running on {run.ownership.node}: {open_calls(replayed)}"
     if run.status is Status.QUEUED:
         return "waits for a node."
-    return f"sleeps until {moment(run.wait.wake_at)}, for another {span(run.wait.wake_at - now)}."
+    return f"sleeps until {wakes}, for another {span(run.wait.wake_at - now)}."
 
 
 class _Values(NamedTuple):

@@ -7,6 +7,8 @@ import msgspec
 
 from coterie._core.errors import InvalidArgument, NotFound, most_similar
 from coterie._core.kernel.runtime import Runtime
+from coterie._core.runs.controls import Controls
+from coterie._core.runs.queues import served_as
 from coterie._core.schedules import Schedule, Schedules, StoredSchedule, TickRecord, TickStatus
 from coterie._core.schedules.cron import Cron, Every
 from coterie._core.schedules.description import in_words
@@ -14,9 +16,10 @@ from coterie._core.schedules.inspection import ScheduleState, schedule_states
 from coterie._core.schedules.policy import SchedulePolicy
 
 from .registry import action, query
+from .runs import runs_of
 
 _MAX_STORED = 100
-"""The most stored schedules to list per workflow. Any other can still be requested by name."""
+"""The most stored schedules to list per workflow. A search finds the others."""
 
 
 class TickSummary(msgspec.Struct, frozen=True, kw_only=True):
@@ -52,6 +55,8 @@ class ScheduleSummary(msgspec.Struct, frozen=True, kw_only=True):
     policy: SchedulePolicy
     next: float | None
     paused: bool
+    held_by: str | None
+    """The paused queue that keeps its ticks from running, if any."""
     scheduled: bool
     """Whether the schedule has a stored record. False until a node of the app has run."""
     running: list[TickSummary]
@@ -64,6 +69,8 @@ class ScheduleList(msgspec.Struct, frozen=True):
 
     now: float
     schedules: list[ScheduleSummary]
+    more: bool = False
+    """Whether there are more stored schedules than are listed."""
 
 
 async def find_schedule(runtime: Runtime, name: str) -> Schedule:
@@ -86,24 +93,38 @@ async def find_schedule(runtime: Runtime, name: str) -> Schedule:
 
 
 @query("schedules list")
-async def schedules(runtime: Runtime, name: str | None = None) -> ScheduleList:
-    """Return all schedules, or the one called `name`."""
-    chosen = await _listed(runtime) if name is None else [await find_schedule(runtime, name)]
-    states = await schedule_states(chosen)
-    return ScheduleList(round(runtime.ports.clock.time(), 3), list(map(_summary, states)))
+async def schedules(runtime: Runtime, name: str | None = None, *, search: str = "") -> ScheduleList:
+    """Return the schedules whose names contain `search`, or the one called `name`."""
+    if name is None:
+        chosen, more = await _listed(runtime, search.casefold())
+    else:
+        chosen = [await find_schedule(runtime, name)]
+        more = False
+    controls = await runs_of(runtime).controls.read() if chosen else Controls()
+    summaries = [_summary(state, controls) for state in await schedule_states(chosen)]
+    return ScheduleList(round(runtime.ports.clock.time(), 3), summaries, more)
 
 
-async def _listed(runtime: Runtime) -> list[Schedule]:
-    found = list(runtime.app.declared(Schedule).values())
-    for stored in runtime.app.declared(Schedules).values():
+async def _listed(runtime: Runtime, search: str) -> tuple[list[Schedule], bool]:
+    """Return the first matching schedules, and whether there are more."""
+    found = [each for each in runtime.app.declared(Schedule).values() if search in each.name.casefold()]
+    more = False
+    for workflow, stored in runtime.app.declared(Schedules).items():
         most = len(found) + _MAX_STORED
         async with aclosing(stored._records()) as records:
-            while len(found) < most and (each := await anext(records, None)) is not None:
-                found.append(StoredSchedule(stored._target, each[0], each[1].definition))
-    return found
+            async for id_, record in records:
+                if search not in f"{workflow}:{id_}".casefold():
+                    continue
+                if len(found) == most:
+                    more = True
+                    break
+                found.append(StoredSchedule(stored._target, id_, record.definition))
+    return found, more
 
 
-def _summary(state: ScheduleState) -> ScheduleSummary:
+def _summary(state: ScheduleState, controls: Controls) -> ScheduleSummary:
+    queue = state.schedule._workflow_definition.queue
+    queue_name = served_as("" if queue is None else queue.name)
     declared = state.schedule._timing
     when = When(in_words(declared))
     if isinstance(declared, Every):
@@ -117,6 +138,7 @@ def _summary(state: ScheduleState) -> ScheduleSummary:
         policy=state.schedule.policy,
         next=None if state.paused else state.next_tick,
         paused=state.paused,
+        held_by=queue_name if controls.is_paused(queue_name) else None,
         scheduled=state.record is not None,
         running=[_tick(state, run) for run in state.running],
         ticks=state.counts,

@@ -1,12 +1,17 @@
 """Formats times, counts and lists for display."""
 
 from collections.abc import Iterable
-from datetime import UTC, datetime
+from datetime import UTC, datetime, tzinfo
 
 
 def moment(seconds: float) -> str:
     """Format a time, given in seconds since 1970, as a UTC date and time."""
     return datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%d %H:%M:%S")
+
+
+def moment_in(zone: tzinfo, seconds: float) -> str:
+    """Like `moment`, but in a time zone, which the result names."""
+    return datetime.fromtimestamp(seconds, zone).strftime("%Y-%m-%d %H:%M:%S %Z")
 
 
 def span(seconds: float) -> str:

@@ -102,7 +102,7 @@ async def read_attempts(runs: Runs, inspected: Inspection) -> None:
     for step in inspected.steps:
         if step.position == TASK_STEP:
             step.failed_attempts = run.progress.failed_attempts
-            step.attempts = run.progress.attempts
+            step.attempts = run.attempts_shown
         if (record := inspected.records.get(step.position)) is not None:
             step.child = linked_child(runs.keys, run, step.position, record)
         if step.remote_run is not None:
@@ -176,7 +176,7 @@ async def _read_child(runs: Runs, parent: RunRecord, step: TimelineStep) -> None
     child = stored.run
     step.child_status = child.status
     if child.request.parent is not None:  # The step itself makes only one attempt, which waits for the child.
-        step.attempts = child.progress.attempts
+        step.attempts = child.attempts_shown
         step.failed_attempts = child.progress.failed_attempts
     if step.state == "next" and not child.has_ended:
         step.state = "waits"

@@ -8,7 +8,11 @@ from typing import Annotated, Any
 import msgspec
 
 from coterie._core.codec import UNENCODABLE, Codec
+from coterie._core.errors import CoterieError
 from coterie._core.kernel.runtime import Runtime
+from coterie._core.maps.deadlines import without_deadline
+from coterie._core.ports.store import Entry
+from coterie._core.telemetry.logs import redact
 from coterie._core.telemetry.secrets import Secrets
 
 from .masking import masked
@@ -20,6 +24,14 @@ CliLimit = Annotated[Limit, Cli(most=math.inf, help="Show at most this many.")]
 """`Limit` as a command-line option, where it has no upper bound."""
 Json = Annotated[str, Cli(json=True)]
 _MAX_SHOWN = 16 * 1024
+
+
+class Undecodable(msgspec.Struct, frozen=True):
+    """A stored value that this version of the app cannot decode."""
+
+    reason: str
+    raw: str | None
+    """What is stored, as JSON without its secrets. None if it is too large to show."""
 
 
 def json_of(codec: Codec[Any], value: object) -> str:
@@ -40,6 +52,29 @@ def plain_stored(encoded: bytes, codec: object, secrets: Secrets) -> object:
     """Return a stored value as plain data, and collect its secrets. `codec` is None if it is not known."""
     secrets.collect_stored(codec, encoded)
     return secrets.collect(msgspec.msgpack.decode(encoded))
+
+
+def undecodable(runtime: Runtime, codec: Codec[Any], stored: bytes, error: CoterieError) -> Undecodable:
+    """Describe a value that `codec` has failed to decode with `error`."""
+    with suppress(CoterieError):
+        stored = runtime.app._payload_hook.decode(stored)
+    secrets = Secrets()
+    secrets.collect_fields(codec)
+    plain = secrets.collect(_without_type(stored))
+    reason = str(masked(redact(error.message), secrets))
+    return Undecodable(reason, shown(runtime, masked_json(plain, secrets)))
+
+
+def undecodable_entry(runtime: Runtime, codec: Codec[Any], entry: Entry, error: CoterieError) -> Undecodable:
+    """Like `undecodable`, for the entry of a map."""
+    return undecodable(runtime, codec, without_deadline(entry.value), error)
+
+
+def _without_type(stored: bytes) -> object:
+    for decode in (msgspec.msgpack.decode, msgspec.json.decode):
+        with suppress(ValueError, TypeError, RecursionError, msgspec.DecodeError):
+            return decode(stored)
+    return redact(repr(stored))
 
 
 def shown(runtime: Runtime, text: str) -> str | None:

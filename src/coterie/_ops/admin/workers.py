@@ -3,7 +3,7 @@
 import asyncio
 import shlex
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from typing import Literal
 
 import msgspec
@@ -17,7 +17,8 @@ from coterie._core.runs.ready_queues import EXTERNAL, Need
 from coterie._core.runs.search import read_runs
 from coterie._core.runs.state import RunRecord, Status
 
-from ..reports.health import HEALTH, Death, Health
+from ..reports.deaths import Death, MissingNode, successors
+from ..reports.health import HEALTH, Health, missing_nodes
 from .registry import query
 
 _SILENT_S = 30.0
@@ -37,6 +38,7 @@ class WorkerSummary(msgspec.Struct, frozen=True):
     heard_s: float | None
     """The seconds since it was last heard. None if it does not answer, but its lease has yet to expire."""
     is_silent: bool
+    is_dead: bool = False
 
 
 class UnservedQueue(msgspec.Struct, frozen=True):
@@ -57,7 +59,7 @@ class WorkerList(msgspec.Struct, frozen=True):
 
 @query("doctor")
 async def list_workers(runtime: Runtime) -> WorkerList:
-    """Return the workers, including the Celery workers that have recently died and not returned."""
+    """Return the workers, including those that have died and have not been replaced."""
     runs = runtime.bindings.get(Runs)
     if runs is None:
         return WorkerList([], [])
@@ -66,8 +68,11 @@ async def list_workers(runtime: Runtime) -> WorkerList:
         HEALTH.ask_all(runtime, 0.0, members=members), unserved_queues(runs, members)
     )
     workers = [_summary_of(member, responses.answered.get(member)) for member in members]
-    deaths = [death for health in responses.answered.values() for death in health.deaths]
-    workers += _dead_workers(deaths, members)
+    reports = list(responses.answered.values())
+    dead = [_dead_summary(each) for each in missing_nodes(reports, members) if each.member.workflows]
+    deaths = [death for health in reports for death in health.deaths]
+    workers += dead
+    workers += _reported_by_older_nodes(deaths, members, dead)
     return WorkerList(sorted(workers, key=lambda worker: worker.name), unserved)
 
 
@@ -86,13 +91,22 @@ def _celery_summary(worker: ExternalWorker, heard_s: float | None, *, is_silent:
     return WorkerSummary(worker.name, "celery", list(worker.queues), worker.slots, heard_s, is_silent)
 
 
-def _dead_workers(deaths: Iterable[Death], members: Sequence[Member]) -> list[WorkerSummary]:
-    listed = {member.label for member in members}
+def _dead_summary(node: MissingNode) -> WorkerSummary:
+    return msgspec.structs.replace(_summary_of(node.member, None), heard_s=node.ago_s, is_dead=True)
+
+
+def _reported_by_older_nodes(
+    deaths: Sequence[Death], members: Sequence[Member], known: Sequence[WorkerSummary]
+) -> list[WorkerSummary]:
+    """Return the dead Celery workers that are not `known`, because older releases report only deaths."""
+    replaced = successors(deaths, members)
+    listed = {each.name for each in known}
     dead = []
     for death in sorted(deaths, key=lambda death: death.ago_s):
-        if death.worker is not None and death.name not in listed:
-            listed.add(death.name)
-            dead.append(_celery_summary(death.worker, death.ago_s, is_silent=True))
+        if death.worker is not None and death.name not in listed and death.id not in replaced:
+            summary = _celery_summary(death.worker, death.ago_s, is_silent=True)
+            dead.append(msgspec.structs.replace(summary, is_dead=True))
+        listed.add(death.name)
     return dead
 
 

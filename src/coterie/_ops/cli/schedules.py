@@ -48,6 +48,8 @@ def list_schedules(
             (_row(schedule, found.now) for schedule in found.schedules),
             f"The app {program.app.name!r} declares no schedules.",
         )
+        if found.more:
+            echo("There are more stored schedules. Name one to see it.")
         if history is not None and latest:
             _show_history(latest, found.now)
 
@@ -126,6 +128,8 @@ def _tick(run: TickSummary, now: float) -> OutputRow:
 def _next(schedule: ScheduleSummary, now: float) -> str:
     if schedule.next is None:
         return "paused"
+    if schedule.held_by is not None:
+        return f"held: the queue {schedule.held_by} is paused"
     away = f"in {span(schedule.next - now)}" if schedule.next >= now else f"{span(now - schedule.next)} late"
     return f"{moment(schedule.next)} ({away})"
 

@@ -4,36 +4,17 @@ import { capitalize, compareNames, count, list, moment, number, percent } from "
 import { live } from "./live.js";
 import { cursor } from "./rates.js";
 import { param } from "./route.js";
-import { about, cli, hasRuns } from "./session.js";
+import { cli, hasRuns } from "./session.js";
 import { badge, facts, footer, loaded, padded, panel, pick, table } from "./widgets.js";
 
 /** @import { NodeSummary, Top } from "coterie-api" */
 
-const REMEMBER_S = 120;
-/** @type {Map<string, { node: NodeSummary, time: number }>} */
-const seen = new Map();
-
 /**
- * Draw the members, and the nodes that were members a moment ago: a dead node should not just vanish.
+ * Draw the members, and the dead nodes that have not been replaced.
  * @param {(nodes: NodeSummary[]) => import("./dom.js").Content} draw
  */
 export function withNodes(draw) {
-  return loaded(live("nodes", {}), (members) => {
-    const now = about().time;
-    for (const node of members) seen.set(node.name, { node, time: now });
-    for (const [name, { time }] of seen) if (now - time > REMEMBER_S) seen.delete(name);
-    const gone = {
-      state: "gone",
-      answers: false,
-      error: "It is no longer a member.",
-      leases: [],
-      suspected_by: [],
-    };
-    const nodes = [...seen.values()].map(({ node }) =>
-      members.includes(node) ? node : { ...node, ...gone },
-    );
-    return draw(nodes.sort((a, b) => compareNames(a.name, b.name)));
-  });
+  return loaded(live("nodes", {}), (nodes) => draw(nodes.toSorted((a, b) => compareNames(a.name, b.name))));
 }
 
 export function loadAtCursor() {
@@ -58,7 +39,7 @@ export const isHealthy = (node) => node.answers && !node.reasons.length;
 /** @param {NodeSummary} node */
 export function stateOf(node) {
   if (node.answers) return isHealthy(node) ? "serving" : "not ready";
-  return node.state === "gone" ? "gone" : "no answer";
+  return node.state === "dead" ? "dead" : "no answer";
 }
 /** @param {NodeSummary} node */
 const nodeBadge = (node) => badge(isHealthy(node) ? "done" : "warning", capitalize(stateOf(node)));

@@ -116,6 +116,7 @@ function failure(run) {
     Attempts: step?.made || null,
     "Next attempt": status === "retrying" && due && later(due),
     Undone: undone.length > 0 && list(undone.map(({ name }) => name)),
+    "May still be running": run.caveat,
   };
 }
 

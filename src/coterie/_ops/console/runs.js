@@ -4,7 +4,8 @@ import { actionButton } from "./actions.js";
 import { bulkButton, FORK_FIELDS } from "./bulk.js";
 import { h, redraw } from "./dom.js";
 import { batchesPanel, chartPanel, countsRail, errorGroupsPanel, runCounter } from "./figures.js";
-import { filterBar, filterText, foldsChildren, hasFilter, noMatches, runFilter } from "./filters.js";
+import { filterText } from "./filter_text.js";
+import { filterBar, foldsChildren, hasFilter, noMatches, runFilter } from "./filters.js";
 import { number } from "./format.js";
 import { live } from "./live.js";
 import { here, param } from "./route.js";
@@ -25,9 +26,15 @@ import {
 } from "./widgets.js";
 import { missingWorkers } from "./workers.js";
 
-/** @import { Api, CountRunsArguments as RunFilter, RunList } from "coterie-api" */
+/** @import { Api, CountRunsArguments as RunFilter, RunList, Status } from "coterie-api" */
 
 const PAGE = 50;
+/** The statuses of the runs that each action is meant for. */
+const STATUSES_FOR = {
+  Retry: ["failed", "parked", "retrying"],
+  Cancel: ["scheduled", "queued", "running", "waiting", "retrying", "parked"],
+  Delete: ["failed", "cancelled", "done"],
+};
 let selection = newSelection({});
 
 /** A selection belongs to one filter, and starts anew when that changes. @param {RunFilter} filter */
@@ -71,7 +78,7 @@ export function runList() {
         filterBar(),
         loaded(answer, (found) => {
           const table = listed(found);
-          return [actions(found), table, paging(found, total)];
+          return [actions(found, counter), table, paging(found, total)];
         }),
       ),
       h("div.side", {}, chartPanel(filter), errorGroupsPanel(filter), batchesPanel()),
@@ -101,12 +108,12 @@ function listed({ runs }) {
   return table;
 }
 
-/** @param {RunList} found */
-function actions({ runs }) {
+/** @param {RunList} found @param {ReturnType<typeof runCounter>} counter */
+function actions({ runs }, counter) {
   const { all, paths, refused } = selection;
   const buttons = paths.size
-    ? selectionActions()
-    : runs.length > 0 && (all || hasFilter()) && filterActions();
+    ? selectionActions(runs)
+    : runs.length > 0 && (all || hasFilter()) && filterActions(runs, counter);
   const none =
     (all || paths.size > 0) &&
     button("Select none", () => select(newSelection(selection.filter)), { class: "quiet" });
@@ -116,25 +123,44 @@ function actions({ runs }) {
   ];
 }
 
-/** The actions on all matching runs. Without a filter, the user first has to select all. */
-function filterActions() {
+/**
+ * The actions on all matching runs. Without a filter, the user first has to select all.
+ * @param {RunList["runs"]} runs @param {ReturnType<typeof runCounter>} counter
+ */
+function filterActions(runs, counter) {
   const { filter, all } = selection;
   const matching = { ...filter, all };
   /** @param {string[]} statuses */
-  const mayHave = (...statuses) =>
-    !filter.status?.length || filter.status.some((each) => statuses.includes(each));
+  function mayHave(statuses) {
+    if (runs.some(({ status }) => statuses.includes(status))) return true;
+    const wanted = /** @type {Status[]} */ (statuses).filter(
+      (each) => !filter.status?.length || filter.status.includes(each),
+    );
+    return wanted.length > 0 && counter?.count(filter.task?.split("@")[0] ?? "", wanted) !== "0";
+  }
   return [
     h("b", {}, all ? "All runs" : ["All runs with ", code(filterText())]),
-    mayHave("failed", "parked", "retrying") && bulkButton("Retry all", "Retry", matching),
+    mayHave(STATUSES_FOR.Retry) && bulkButton("Retry all", "Retry", matching),
     param("status") && bulkButton("Fork all", "Fork", matching),
-    mayHave("scheduled", "queued", "running", "waiting", "retrying", "parked") &&
-      bulkButton("Cancel all", "Cancel", matching),
-    mayHave("failed", "cancelled", "done") && bulkButton("Delete all", "Delete", matching),
+    mayHave(STATUSES_FOR.Cancel) && bulkButton("Cancel all", "Cancel", matching),
+    mayHave(STATUSES_FOR.Delete) && bulkButton("Delete all", "Delete", matching),
   ];
 }
 
-function selectionActions() {
+/** @param {RunList["runs"]} runs */
+function selectionActions(runs) {
   const paths = [...selection.paths];
+  /** A workflow whose step is in a backoff can be retried too. @param {RunList["runs"][number]} run */
+  const isInBackoff = ({ status, last_error }) => !!last_error && ["running", "waiting"].includes(status);
+  const statusOf = new Map(runs.map((run) => [run.run, isInBackoff(run) ? "retrying" : run.status]));
+  /**
+   * A button for the selected runs that the action can change. The status of an unfolded child is not known here.
+   * @param {string} label @param {"retry_runs" | "cancel_runs" | "delete_runs"} name @param {string[]} statuses
+   */
+  function buttonFor(label, name, statuses) {
+    const own = paths.filter((path) => !statusOf.has(path) || statuses.includes(statusOf.get(path) ?? ""));
+    return own.length > 0 && actionButton(label, name, { paths: own }, { done });
+  }
   /** @param {Api["retry_runs"]["result"]["result"]} result */
   function done({ refused }) {
     const reasons = Object.entries(refused)
@@ -144,10 +170,10 @@ function selectionActions() {
   }
   return [
     h("b", {}, `${number(paths.length)} selected`),
-    actionButton("Retry", "retry_runs", { paths }, { done }),
+    buttonFor("Retry", "retry_runs", STATUSES_FOR.Retry),
     actionButton("Fork", "fork_runs", { paths, from_step: "" }, { done, fields: FORK_FIELDS }),
-    actionButton("Cancel runs", "cancel_runs", { paths }, { done }),
-    actionButton("Delete", "delete_runs", { paths }, { done }),
+    buttonFor("Cancel runs", "cancel_runs", STATUSES_FOR.Cancel),
+    buttonFor("Delete", "delete_runs", STATUSES_FOR.Delete),
     !hasFilter() &&
       button("Select all runs", () => select({ all: true, paths: new Set() }), { class: "quiet" }),
   ];

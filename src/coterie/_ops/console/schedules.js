@@ -3,7 +3,7 @@
 import { offer } from "./actions.js";
 import { capitalize, duration, list, moment } from "./format.js";
 import { live } from "./live.js";
-import { param } from "./route.js";
+import { address, param } from "./route.js";
 import { cli } from "./session.js";
 import {
   alarm,
@@ -12,6 +12,8 @@ import {
   notFound,
   emptyPage,
   faint,
+  filter,
+  link,
   footer,
   heading,
   loaded,
@@ -28,20 +30,25 @@ import {
 const STATES = { done: "done", running: "running", waiting: "waiting", skipped: "cancelled" };
 
 export function schedules() {
-  return loaded(live("schedules", {}), ({ schedules: all }) => {
-    if (!all.length) return emptyPage("No schedules", prose("Declare one with `@app.every` or `@app.cron`."));
+  const search = param("search");
+  return loaded(matching(search), ({ schedules: all, more }) => {
+    if (!all.length && !search)
+      return emptyPage("No schedules", prose("Declare one with `@app.every` or `@app.cron`."));
     const chosen = chosenOf(all, "schedule", ({ name }) => name);
     const failed = all.filter(({ history }) => !STATES[history.at(-1)?.outcome ?? "done"]);
+    const held = all.filter(({ held_by }) => held_by);
     return [
       heading("Schedules", {
-        Declared: all.length,
+        [search || more ? "Listed" : "Declared"]: all.length,
         "Failed or missed": alarm("failed", failed.length),
         Paused: alarm("paused", all.filter(({ paused }) => paused).length),
+        "Held by a queue": held.length > 0 && alarm("paused", held.length),
       }),
       panel(
         "All schedules",
-        {},
-        table(all, { key: ({ name }) => name, current: chosen?.name }, [
+        { note: more && "only the first: search for the others" },
+        padded(filter("search", "Name contains")),
+        table(all, { key: ({ name }) => name, current: chosen?.name, empty: "No schedule matches." }, [
           ["Schedule", ({ name }) => pick({ schedule: name }, name), "wrap"],
           ["When", ({ when }) => when.words, "wrap wide"],
           ["Running on", ({ running }) => list(running.map(({ node }) => node ?? "")) || "–", "wide"],
@@ -49,17 +56,26 @@ export function schedules() {
             "Last run",
             ({ history }) => (history.length ? outcome(history[history.length - 1]) : faint("none yet")),
           ],
-          [
-            "Next",
-            (schedule) => (schedule.paused ? badge("paused", "Paused") : moment(schedule.next)),
-            "numeric",
-          ],
+          ["Next", nextTick, "numeric"],
         ]),
         footer(cli("schedules")),
       ),
-      chosen ? schedulePanel(chosen) : unlisted(),
+      chosen ? schedulePanel(chosen) : !!param("schedule") && unlisted(),
     ];
   });
+}
+
+/** The unfiltered list stays loaded, so that the page keeps its search box. @param {string} search */
+function matching(search) {
+  const all = live("schedules", { search: "" }, { everyS: search ? 60 : 2 });
+  return search ? live("schedules", { search }, { smooth: true }) : all;
+}
+
+/** @param {Schedule} schedule */
+function nextTick({ paused, held_by, next }) {
+  if (paused) return badge("paused", "Paused");
+  if (held_by) return link(address("queues", {}), badge("paused", `Held: ${held_by} is paused`));
+  return moment(next);
 }
 
 /** A link may name a stored schedule that is not among the first. */

@@ -5,6 +5,7 @@ import { duration, list } from "./format.js";
 import { live } from "./live.js";
 import { param, setParams } from "./route.js";
 import { about, cli } from "./session.js";
+import { decodingProblem } from "./stored.js";
 import {
   button,
   code,
@@ -59,7 +60,7 @@ export function state() {
   ];
 }
 
-/** @param {Locks["locks"][number]} lock */
+/** The time since a holder has asked for the lock. When it got it is not stored. @param {Locks["locks"][number]} lock */
 const age = (lock) => Math.max(0, ...lock.holders.map((holder) => holder.age_s ?? 0));
 
 /** @param {Locks} found */
@@ -68,7 +69,7 @@ function summary({ locks, deadlocks }) {
   return [
     heading("State and locks", {
       "Locks held": held.length,
-      "Oldest lock": held.length > 0 && duration(Math.max(...held.map(age))),
+      "Oldest request": held.length > 0 && duration(Math.max(...held.map(age))),
       Leaders: locks.length - held.length,
       Deadlocks: alarm("warning", deadlocks.length),
     }),
@@ -78,32 +79,37 @@ function summary({ locks, deadlocks }) {
 
 /** @param {Locks} found */
 function lockPanel({ locks }) {
-  const oldest = locks.toSorted((a, b) => age(b) - age(a)).slice(0, MAX_LOCKS);
+  const matching = locks.filter(({ name }) => name.includes(param("lock")));
+  const empty = param("lock") ? "No lock matches." : "No node holds a lock or is a leader.";
+  const oldest = matching.toSorted((a, b) => age(b) - age(a)).slice(0, MAX_LOCKS);
   return panel(
     "Locks and leaders",
-    { note: locks.length > MAX_LOCKS && `the oldest ${MAX_LOCKS}` },
-    table(
-      oldest,
-      { key: ({ kind, name }) => `${kind} ${name}`, empty: "No node holds a lock or is a leader." },
+    { note: matching.length > MAX_LOCKS && `the oldest ${MAX_LOCKS}` },
+    (locks.length > MAX_LOCKS || !!param("lock")) && padded(filter("lock", "Name contains")),
+    table(oldest, { key: ({ kind, name }) => `${kind} ${name}`, empty }, [
+      ["Name", ({ name }) => name, "wrap"],
+      ["Kind", ({ kind }) => (kind === "election" ? "leader" : kind), "wide"],
+      ["Holder", ({ holders }) => list(holders.map(({ node }) => node))],
+      ["Requested", (lock) => `${duration(age(lock))} ago`, "numeric"],
+      ["Waiting", ({ waiters }) => waiters.length, "numeric wide"],
+      ["Token", ({ holders }) => holders[0]?.token, "numeric wide"],
+      // The token keeps a late click from taking the lock from its next holder.
       [
-        ["Name", ({ name }) => name, "wrap"],
-        ["Kind", ({ kind }) => (kind === "election" ? "leader" : kind), "wide"],
-        ["Holder", ({ holders }) => list(holders.map(({ node }) => node))],
-        ["Held for", (lock) => duration(age(lock)), "numeric"],
-        ["Waiting", ({ waiters }) => waiters.length, "numeric wide"],
-        ["Token", ({ holders }) => holders[0]?.token, "numeric wide"],
-        // The token keeps a late click from taking the lock from its next holder.
-        [
-          "Actions",
-          ({ name, kind, holders }) =>
-            holders.length > 0 &&
-            actionButton("Release", "release_lock", { name, kind, token: holders[0].token }),
-          "controls",
-        ],
+        "Actions",
+        ({ name, kind, holders }) =>
+          holders.length > 0 &&
+          actionButton("Release", "release_lock", { name, kind, token: holders[0].token }),
+        "controls",
       ],
-    ),
+    ]),
     footer(cli("locks")),
   );
+}
+
+/** @param {string | null} json */
+function shortened(json) {
+  if (json === null) return faint("too large");
+  return code(json.length > 200 ? `${json.slice(0, 200)}…` : json);
 }
 
 /** @param {MapSummary} map */
@@ -119,17 +125,20 @@ function entries({ name }) {
           ["Key", ({ key }) => key, "wrap"],
           [
             "Value",
-            ({ value }) =>
-              value === null
-                ? faint("too large")
-                : code(value.length > 200 ? `${value.slice(0, 200)}…` : value),
+            ({ value, undecodable }) =>
+              undecodable ? [shortened(undecodable.raw), decodingProblem(undecodable)] : shortened(value),
             "wrap",
           ],
           ["Version", ({ version }) => version, "numeric wide"],
           [
             "Actions",
-            ({ key, value, version: expect }) => [
-              actionButton("Edit", "put_entry", { name, key, value: value ?? "", expect }, { fields }),
+            ({ key, value, undecodable, version: expect }) => [
+              actionButton(
+                "Edit",
+                "put_entry",
+                { name, key, value: value ?? undecodable?.raw ?? "", expect },
+                { fields },
+              ),
               actionButton("Delete", "delete_entry", { name, key, expect }),
             ],
             "controls",

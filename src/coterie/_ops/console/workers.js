@@ -11,13 +11,17 @@ const workerList = () => live("list_workers", {}, { everyS: 4, later: true });
 
 export function workers() {
   const all = workerList().data?.workers;
+  const alive = all?.filter(({ is_dead }) => !is_dead) ?? [];
   const figures = all && {
-    Workers: all.length,
-    Slots: number(sum(all, ({ slots }) => slots)),
+    Workers: alive.length < all.length ? `${alive.length} of ${all.length}` : all.length,
+    Slots: number(sum(alive, ({ slots }) => slots)),
     "Not responding": alarm("warning", all.filter(({ is_silent }) => is_silent).length),
   };
   return [heading("Workers", figures), missingWorkers(), workersPanel(), nodesPanel(12)];
 }
+
+/** @param {{ is_dead: boolean }} worker */
+const trouble = ({ is_dead }) => (is_dead ? "Dead" : "Not responding");
 
 function workersPanel() {
   return panel(
@@ -27,7 +31,7 @@ function workersPanel() {
       table(workers, { key: ({ kind, name }) => `${kind} ${name}`, empty: "No worker is running." }, [
         ["Name", ({ name }) => name, "wrap"],
         ["Kind", ({ kind }) => kind, "wide"],
-        ["State", ({ is_silent }) => (is_silent ? badge("warning", "Not responding") : badge("done", "Up"))],
+        ["State", (worker) => (worker.is_silent ? badge("warning", trouble(worker)) : badge("done", "Up"))],
         ["Queues", ({ queues }) => queues.join(", ") || "all", "wrap"],
         ["Slots", ({ slots }) => number(slots), "numeric"],
         [
@@ -49,7 +53,7 @@ export function missingWorkers() {
     ),
     workers
       .filter(({ is_silent }) => is_silent)
-      .map(({ name }) => warning("Not responding", ["Worker ", h("b", {}, name)])),
+      .map((worker) => warning(trouble(worker), ["Worker ", h("b", {}, worker.name)])),
   ];
 }
 

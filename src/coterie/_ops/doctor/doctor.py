@@ -37,6 +37,7 @@ from coterie._core.telemetry.failures import RECENT_S, Failing
 from ..admin.key_records import key_table
 from ..admin.logs import errors
 from ..admin.registry import query
+from ..admin.runs import notes_of
 from ..admin.workers import unserved_queues
 from ..reports.health import HEALTH
 from .api_keys import expiring_keys
@@ -217,6 +218,7 @@ async def _coordination(runtime: Runtime, facts: Facts) -> None:
 async def _workflows(runtime: Runtime, facts: Facts) -> None:
     if (runs := runtime.bindings.get(Runs)) is not None:
         facts.parked = await find_runs(runs, Filter(statuses=(Status.PARKED,)), limit=MAX_COUNTED)
+        facts.notes = await notes_of(runs, facts.parked)
         facts.long_histories = await long_histories(runs)
         facts.controls = await runs.controls.read()
         facts.backlogs = await backlogs(runs, facts.controls, facts.now, MAX_COUNTED)

@@ -4,11 +4,11 @@ import asyncio
 import heapq
 import math
 from collections import deque
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Collection
 
 import msgspec
 
-from coterie._core.cluster.members import EventKind, ExternalWorker, MemberEvent, MemberState
+from coterie._core.cluster.members import MemberEvent
 from coterie._core.cluster.membership import Member, MembershipBlock
 from coterie._core.cluster.membership.absence import Absence
 from coterie._core.cluster.node_requests import PING, NodeRequest, is_on_foreign_loopback
@@ -22,7 +22,8 @@ from coterie._core.runs.external_pool import ExternalPool
 from coterie._core.telemetry.failures import RECENT_S, Failing
 from coterie._core.telemetry.log_output import LogHandler
 
-DEATHS_S = 900.0
+from .deaths import Death, DeathLog, MissingNode, successors
+
 _PROBE_TIMEOUT_S = 2.5
 _PROBE_VALID_S = 60.0
 _SLOW_S = 0.2
@@ -37,16 +38,6 @@ _SPREAD_S = 5.0
 """Pings that no caller waits for are spread over this time, since 50 nodes open 2,450 connections."""
 _MAX_REMEMBERED = 200
 _MAX_STALLS = 100
-
-
-class Death(msgspec.Struct, frozen=True):
-    """A node that left the cluster without draining."""
-
-    id: str
-    name: str
-    ago_s: float
-    address: str = ""
-    worker: ExternalWorker | None = None
 
 
 class Probe(msgspec.Struct, frozen=True):
@@ -72,6 +63,7 @@ class Health(msgspec.Struct, frozen=True, kw_only=True):
     """The error of a recently failed commit. A full engine may still accept the doctor's small writes."""
     failing: list[Failing] = []
     deaths: list[Death]
+    missing: list[MissingNode] = []
     silences: list[tuple[str, float]] = []
     """The node's recent long suspicions, each as the suspected node's id and how many seconds ago."""
     dropped_lines: int
@@ -84,6 +76,15 @@ class Health(msgspec.Struct, frozen=True, kw_only=True):
 
 
 HEALTH = NodeRequest[float, Health]("health")
+
+
+def missing_nodes(reports: Collection[Health], members: Collection[Member]) -> list[MissingNode]:
+    """Return the dead nodes that no node has replaced, one for each name."""
+    replaced = successors((death for each in reports for death in each.deaths), members)
+    running = {member.label for member in members}
+    missing = sorted((node for each in reports for node in each.missing), key=lambda node: -node.ago_s)
+    latest = {node.member.label: node for node in missing}
+    return [node for name, node in latest.items() if name not in running and node.member.id not in replaced]
 
 
 class HealthBlock(Block):
@@ -100,7 +101,7 @@ class HealthBlock(Block):
         self._clock = runtime.ports.clock
         self._membership = runtime.block(MembershipBlock)
         self._membership.followers.append(self._follow)
-        self._deaths: deque[tuple[Member, float]] = deque(maxlen=_MAX_REMEMBERED)
+        self._deaths = DeathLog(max(runtime.lease_s, runtime.ports.store.guarantees.min_lease_s))
         self._silences: deque[tuple[str, float]] = deque(maxlen=_MAX_REMEMBERED)
         self._rechecks: dict[str, asyncio.TimerHandle] = {}
         self._membership.on_suspicion.append(self._suspect)
@@ -112,8 +113,8 @@ class HealthBlock(Block):
         HEALTH.answer(runtime, self._health)
 
     def _follow(self, event: MemberEvent) -> None:
-        if event.kind is EventKind.LEFT and event.member.state is MemberState.SERVING:
-            self._deaths.append((event.member, self._clock.monotonic()))
+        members = self._membership.membership.view.members.values()
+        self._deaths.follow(event, members, now=self._clock.monotonic(), time=self._clock.time())
 
     def _suspect(self, id_: str) -> None:
         """Record the suspicion of a node if that node is still suspected after `_SILENCE_S`."""
@@ -155,11 +156,8 @@ class HealthBlock(Block):
                 each.failure(_RETRIED_S) for each in stores if isinstance(each, RemembersFailure)
             ),
             failing=self.runtime.failures.current(),
-            deaths=[
-                Death(m.id, m.label, now - at, m.address, m.worker)
-                for m, at in self._deaths
-                if now - at < DEATHS_S
-            ],
+            deaths=self._deaths.recent(now),
+            missing=self._deaths.missing(now),
             silences=[(id_, now - at) for id_, at in self._silences if now - at < RECENT_S],
             dropped_lines=LogHandler.dropped if received - LogHandler.dropped_at < RECENT_S else 0,
             worker_silent_s=external.silent_s(),

@@ -5,6 +5,7 @@ import { count, duration, list, moment, number, sum } from "./format.js";
 import { live } from "./live.js";
 import { param } from "./route.js";
 import { about, cli } from "./session.js";
+import { storedValue } from "./stored.js";
 import {
   alarm,
   badge,
@@ -15,7 +16,6 @@ import {
   filter,
   footer,
   heading,
-  jsonBlock,
   loaded,
   meter,
   missingNodes,
@@ -130,6 +130,12 @@ function busiest({ name }) {
   );
 }
 
+/** While a key is typed, the query still has the answer for the previous one. @param {string} name @param {string} key */
+function actorNamed(name, key) {
+  const { data, error } = live("actor", { name, key }, { smooth: true });
+  return data?.type === name && data.key === key ? { data, error } : { error };
+}
+
 /** @param {ActorType} type */
 function actorPanel({ name }) {
   const key = param("key");
@@ -138,12 +144,12 @@ function actorPanel({ name }) {
     { columns: 7, detail: true },
     padded(filter("key", "Key")),
     key
-      ? loaded(live("actor", { name, key }, { smooth: true }), (actor) => [
+      ? loaded(actorNamed(name, key), (actor) => [
           padded(
             facts({
               Node: [actor.node || "none", faint(actor.active ? ", in memory" : ", not in memory")],
               Partition: actor.partition,
-              State: actor.version ? jsonBlock(actor.state) : "Nothing is saved yet.",
+              State: actor.version ? storedValue(actor.state, actor.undecodable) : "Nothing is saved yet.",
             }),
           ),
           reminderTable(actor.reminders),

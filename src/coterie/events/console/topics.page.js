@@ -4,8 +4,9 @@ import { actionButton, offer } from "./actions.js";
 import { duration, list, moment, number, sum } from "./format.js";
 import { highlightError, highlightTraceback } from "./highlight.js";
 import { live } from "./live.js";
-import { param } from "./route.js";
+import { here, param } from "./route.js";
 import { about, cli } from "./session.js";
+import { storedValue } from "./stored.js";
 import {
   badge,
   block,
@@ -16,7 +17,7 @@ import {
   alarm,
   emptyPage,
   facts,
-  jsonBlock,
+  link,
   loaded,
   meter,
   padded,
@@ -30,6 +31,7 @@ import {
 /** @import { Api, GroupFacts, TopicSummary } from "coterie-api" */
 
 const BEHIND_S = 5;
+const PAGE = 100;
 const REPEATS = "The handler repeats all the effects that it has had. Use this if a replay has diverged.";
 const RESTART = { effect: REPEATS, consequence: REPEATS };
 
@@ -53,7 +55,7 @@ function topics() {
         "All topics",
         { columns: 5 },
         table(all, { key: ({ topic }) => topic, current: chosen?.topic }, [
-          ["Topic", ({ topic }) => pick({ topic, letter: "", group: "" }, topic), "wrap"],
+          ["Topic", ({ topic }) => pick({ topic, letter: "", group: "", skip: "" }, topic), "wrap"],
           ["Events", ({ events }) => number(events), "numeric wide"],
           [
             "Events/s",
@@ -113,32 +115,41 @@ function partitions(groups) {
 }
 
 /** @param {TopicSummary} topic */
-function deadLetters({ topic: name }) {
+function deadLetters({ topic: name, dead_letters: total }) {
   if (!about().may_act) return panel("Dead letters", {}, remark("Only operators may read events."));
-  const answer = live("dead_letters", { name });
+  const skip = Math.max(0, parseInt(param("skip")) || 0);
+  const answer = live("dead_letters", { name, skip, limit: PAGE });
+  const more = answer.data?.more;
   const letters = answer.data?.dead_letters ?? [];
   // A link may name a letter that is not among the first.
   const named = param("letter")
     ? live("dead_letters", { name, ids: [param("letter")], group: param("group") })
     : answer;
   const chosen = named.data?.dead_letters.at(0);
+  const range = `${number(skip + 1)} to ${number(skip + letters.length)} of ${number(total)}`;
   /** @param {{ id: string, group: string }} letter */
   const keyOf = ({ id, group }) => `${group} ${id}`;
   return [
     panel(
       "Dead letters",
-      { columns: 5, note: answer.data?.more && `the first ${letters.length}` },
+      { columns: 5, note: (more || skip > 0) && letters.length > 0 && range },
       loaded(answer, () =>
-        table(letters, { key: keyOf, current: chosen && keyOf(chosen) }, [
-          ["Event", ({ id, key, group }) => pick({ topic: name, letter: id, group }, key || id), "wrap"],
-          ["Group", ({ group }) => group, "wrap"],
-          ["Error", ({ error }) => error.slice(0, 200), "wrap"],
-          ["Failed", ({ time }) => moment(time), "numeric wide"],
-        ]),
+        table(
+          letters,
+          { key: keyOf, current: chosen && keyOf(chosen), empty: "There are none on this page." },
+          [
+            ["Event", ({ id, key, group }) => pick({ topic: name, letter: id, group }, key || id), "wrap"],
+            ["Group", ({ group }) => group, "wrap"],
+            ["Error", ({ error }) => error.slice(0, 200), "wrap"],
+            ["Failed", ({ time }) => moment(time), "numeric wide"],
+          ],
+        ),
       ),
       footer(
         actionButton("Replay all", "replay_dead_letters", { name, all: true }),
         actionButton("Drop all", "drop_dead_letters", { name, all: true }),
+        skip > 0 && link(here({ skip: String(Math.max(0, skip - PAGE) || "") }), "Previous page"),
+        more && link(here({ skip: String(skip + PAGE) }), "Next page"),
       ),
     ),
     chosen
@@ -148,7 +159,7 @@ function deadLetters({ topic: name }) {
 }
 
 /** @param {string} name @param {Api["dead_letters"]["result"]["dead_letters"][number]} letter */
-function letterPanel(name, { id, key, group, attempts, error, time, value, trace }) {
+function letterPanel(name, { id, key, group, attempts, error, time, value, undecodable, trace }) {
   return panel(
     `Event ${key || id}`,
     { columns: 7, detail: true },
@@ -158,14 +169,9 @@ function letterPanel(name, { id, key, group, attempts, error, time, value, trace
         "strip",
       ),
       offer("Replay", "replay_dead_letters", { name, ids: [id], group }, { primary: true }),
-      offer(
-        "Replay from the start",
-        "replay_dead_letters",
-        { name, ids: [id], group, restart: true },
-        RESTART,
-      ),
+      offer("Restart", "replay_dead_letters", { name, ids: [id], group, restart: true }, RESTART),
       offer("Drop", "drop_dead_letters", { name, ids: [id], group }),
-      jsonBlock(value),
+      storedValue(value, undecodable),
       trace && block(highlightTraceback(trace)),
     ),
   );

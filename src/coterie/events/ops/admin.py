@@ -14,7 +14,7 @@ import msgspec
 
 from coterie._core.kernel.runtime import Runtime
 from coterie._ops.admin.registry import Cli, Expect, action, check_expected, find_declared, query
-from coterie._ops.admin.values import CliLimit, json_of, shown
+from coterie._ops.admin.values import CliLimit, Undecodable, json_of, shown, undecodable
 from coterie.errors import InvalidArgument, NotFound, Unavailable
 
 from .. import Topic
@@ -29,6 +29,7 @@ TopicName = Annotated[str, Cli(metavar="TOPIC")]
 _Ids = Annotated[tuple[str, ...], Cli(metavar="ID")]
 _Group = Annotated[str, Cli(help="Only the dead letters of this group.")]
 _All = Annotated[bool, Cli(help="All open dead letters, or all those of --group.")]
+_Skip = Annotated[int, msgspec.Meta(ge=0), Cli(help="Leave out this many at the start of the list.")]
 
 
 class TopicSummary(TopicFacts, frozen=True, kw_only=True):
@@ -54,6 +55,7 @@ class DeadLetterSummary(msgspec.Struct, frozen=True):
     """The event as JSON, or None if it is withheld (see `values.shown`) or cannot be decoded."""
     value_base64: str | None
     """The raw bytes of an event that cannot be decoded, in Base64."""
+    undecodable: Undecodable | None = None
 
 
 class DeadLetterPage(msgspec.Struct, frozen=True):
@@ -149,6 +151,7 @@ def _decoded(found: DeadLetterPage) -> dict[str, object]:
         if value is None:
             facts["value_base64"] = raw
         else:
+            del facts["undecodable"]
             facts["value"] = json.loads(value)
         letters.append(facts)
     return {"dead_letters": letters, "more": found.more}
@@ -156,7 +159,13 @@ def _decoded(found: DeadLetterPage) -> dict[str, object]:
 
 @query("topics dead-letters show", data=True, json=lambda given: _decoded(given.result))
 async def dead_letters(
-    runtime: Runtime, name: TopicName, ids: _Ids = (), *, group: _Group = "", limit: CliLimit = 100
+    runtime: Runtime,
+    name: TopicName,
+    ids: _Ids = (),
+    *,
+    group: _Group = "",
+    limit: CliLimit = 100,
+    skip: _Skip = 0,
 ) -> DeadLetterPage:
     """List the open dead letters of TOPIC, or show the ones with the given IDs in full.
 
@@ -167,24 +176,28 @@ async def dead_letters(
     topic = _find(runtime, name)
     found = list[DeadLetterSummary]()
     async for letter in _selected(DeadLetters(runtime, topic), ids, group):
+        if skip:
+            skip -= 1
+            continue
         if len(found) == limit:
             return DeadLetterPage(found, more=True)
         record = letter.stored.record
         headers = dict(record.headers)
         value = None
         raw = None
+        problem = None
         try:
             if CALL not in headers:
                 value = shown(runtime, json_of(topic._codec, await topic._decoded(record)))
             else:
                 value = shown(runtime, json.dumps(f"a call of the view {headers[CALL]}"))
-        except InvalidArgument, Unavailable:
+        except (InvalidArgument, Unavailable) as error:
+            problem = undecodable(runtime, topic._codec, record.value, error)
             raw = shown(runtime, b64encode(record.value).decode())
         decoded = runtime.app._payload_hook.decode_text
         failure = int(headers["attempts"]), decoded(headers["error"]), decoded(headers["trace"])
-        found.append(
-            DeadLetterSummary(letter.id, letter.group, letter.stored.time, *failure, record.key, value, raw)
-        )
+        facts = letter.id, letter.group, letter.stored.time, *failure
+        found.append(DeadLetterSummary(*facts, record.key, value, raw, problem))
     return DeadLetterPage(found, more=False)
 
 
