@@ -4,6 +4,7 @@ from collections.abc import Iterable
 
 import msgspec
 
+from ..runs.queues import served_as
 from .policy import ScheduleRecord, TickRecord, TickStatus
 from .schedule import Schedule
 
@@ -28,6 +29,12 @@ class ScheduleState(msgspec.Struct, frozen=True):
     def paused(self) -> bool:
         """Whether the schedule is paused, so that no tick starts until it is resumed."""
         return self.record is not None and self.record.paused
+
+    @property
+    def queue(self) -> str:
+        """The name of the queue whose pause holds the ticks."""
+        queue = self.schedule._workflow_definition.queue
+        return served_as("" if queue is None else queue.name)
 
     @property
     def running(self) -> list[TickRecord]:

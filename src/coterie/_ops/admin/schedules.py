@@ -8,7 +8,6 @@ import msgspec
 from coterie._core.errors import InvalidArgument, NotFound, most_similar
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.runs.controls import Controls
-from coterie._core.runs.queues import served_as
 from coterie._core.schedules import Schedule, Schedules, StoredSchedule, TickRecord, TickStatus
 from coterie._core.schedules.cron import Cron, Every
 from coterie._core.schedules.description import in_words
@@ -123,8 +122,6 @@ async def _listed(runtime: Runtime, search: str) -> tuple[list[Schedule], bool]:
 
 
 def _summary(state: ScheduleState, controls: Controls) -> ScheduleSummary:
-    queue = state.schedule._workflow_definition.queue
-    queue_name = served_as("" if queue is None else queue.name)
     declared = state.schedule._timing
     when = When(in_words(declared))
     if isinstance(declared, Every):
@@ -138,7 +135,7 @@ def _summary(state: ScheduleState, controls: Controls) -> ScheduleSummary:
         policy=state.schedule.policy,
         next=None if state.paused else state.next_tick,
         paused=state.paused,
-        held_by=queue_name if controls.is_paused(queue_name) else None,
+        held_by=state.queue if controls.is_paused(state.queue) else None,
         scheduled=state.record is not None,
         running=[_tick(state, run) for run in state.running],
         ticks=state.counts,
