@@ -25,7 +25,7 @@ CROSSING = {
     "_decode", "_decoded", "_definition", "_definition_of", "_denial", "_description", "_encode",
     "_encode_plain", "_enlist", "_errors", "_extensions", "_failing", "_has_keys", "_has_unknown_fields",
     "_key", "_kind", "_message", "_of", "_operator", "_payload_hook", "_payload_of", "_plain", "_presence",
-    "_readable", "_records", "_refuse_selection", "_reported", "_request", "_screen", "_service", "_shape",
+    "_records", "_refuse_selection", "_reported", "_request", "_screen", "_service", "_shape",
     "_skips_types", "_source", "_staged", "_stalled", "_stalled_since", "_start_with_new_id",
     "_starts_runs", "_subscriptions", "_target", "_timing", "_transaction", "_transport", "_types",
     "_wait_as_configured",
