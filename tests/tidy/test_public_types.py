@@ -117,7 +117,7 @@ def classes_in(annotation: Annotation, package: griffe.Module) -> Iterator[str]:
     """Yield the paths of Coterie's classes in an annotation. An alias stands for the classes in it."""
     if isinstance(annotation, griffe.ExprName | griffe.ExprAttribute):
         path = annotation.canonical_path
-        if not path.startswith("coterie.") or path.endswith((".args", ".kwargs")):
+        if not path.startswith("coterie.") or path.endswith((".args", ".kwargs", "]")):  # `f[T]` is a parameter.
             return
         found = definition_of(package.modules_collection[path])
         if found.is_class and found.name not in EXEMPT:
@@ -202,7 +202,7 @@ def test_an_editor_offers_only_what_is_meant_for_users() -> None:
         "batch continue_as_new find function handle local map name options run start start_many sync"
     )
     assert offered(checkout.handle("1")) == (
-        "cancel follow fork id path query read result retry signal status sync terminate update"
+        "cancel follow fork id path query read reschedule result retry signal status sync terminate update"
     )
     assert offered(report) == (
         "backfill function history name owner pause policy resume sync trigger unpark workflow"

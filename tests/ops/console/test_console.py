@@ -535,6 +535,15 @@ def test_an_observer_logs_in_gets_no_buttons_and_is_told_when_the_node_hangs(
         finally:
             os.kill(pid, signal.SIGCONT)
         expect(page.locator(".banner")).to_be_hidden()
+        page.goto(shop.shell("coterie security login shop.py bob --role coterie-operator").strip())
+        button(page, "Log in with this link").click()
+        expect(page.locator(".bottom")).to_contain_text("bob")
+        for view in ("actors", "state"):
+            visit(page, view)
+            expect(button(page, "Show values")).to_be_visible()
+        assert "maps scan" not in shop.printed()
+        button(page, "Show values").click()
+        wait_until(lambda: "maps scan" in shop.printed())  # The look is logged.
 
 
 def check_no_values(page: Page, shop: Shop) -> None:

@@ -25,6 +25,8 @@ class TickSummary(msgspec.Struct, frozen=True, kw_only=True):
     """A tick and its outcome. Times are in seconds since 1970."""
 
     tick: float
+    run: str | None
+    """The path of its run, if it has one."""
     outcome: TickStatus
     node: str | None
     node_gone: bool
@@ -146,6 +148,7 @@ def _summary(state: ScheduleState, controls: Controls) -> ScheduleSummary:
 def _tick(state: ScheduleState, run: TickRecord) -> TickSummary:
     return TickSummary(
         tick=run.tick,
+        run=run.run or None,
         outcome=run.status,
         node=run.node or None,
         node_gone=state.orphaned(run),

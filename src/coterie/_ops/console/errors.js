@@ -72,9 +72,9 @@ function errorTable(groups) {
     [
       ["Error", ({ id, type, logger }) => pick({ id }, type || logger)],
       ["Message", (group) => group.message.slice(0, 200), "wrap"],
-      ["Where", (group) => code(group.where), "wide"],
+      ["Where", (group) => code(group.where)],
       ["Times", (group) => number(group.count), "numeric"],
-      ["Last", (group) => moment(group.last), "numeric wide"],
+      ["Last", (group) => moment(group.last), "numeric"],
     ],
   );
 }

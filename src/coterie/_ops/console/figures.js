@@ -117,8 +117,8 @@ export function tasksPanel() {
       table(tasks, { key: ({ task }) => task, empty: "No tasks." }, [
         ["Name", ({ task }) => link(address("runs", { task }), task), "wrap"],
         ...STATUSES.filter((status) => counts[status] || ALWAYS_SHOWN.includes(status)).map(column),
-        ["Queue time", ({ waiting_s }) => duration(waiting_s), "numeric wide"],
-        ["Run time", ({ running_s }) => duration(running_s), "numeric wide"],
+        ["Queue time", ({ waiting_s }) => duration(waiting_s), "numeric"],
+        ["Run time", ({ running_s }) => duration(running_s), "numeric"],
       ]),
     ),
   );

@@ -61,17 +61,13 @@ function nodeTable(nodes, top) {
   rows.sort((a, b) => +isHealthy(a) - +isHealthy(b));
   return table(rows, { key: (node) => node.name, current: param("node") }, [
     ["Node", ({ name }) => pick({ node: name }, name)],
-    nodes.some(({ zone }) => zone) && ["Zone", (node) => node.zone || "–", "wide"],
+    nodes.some(({ zone }) => zone) && ["Zone", (node) => node.zone || "–"],
     ["State", nodeBadge],
-    nodes.some((node) => node.leases.length) && ["Leases", leases, "wrap wide"],
-    hasRuns() && [
-      "Runs",
-      ({ load }) => load && number(load.totals.workflow?.pending ?? 0),
-      kind ? "numeric wide" : "numeric",
-    ],
+    nodes.some((node) => node.leases.length) && ["Leases", leases, "wrap"],
+    hasRuns() && ["Runs", ({ load }) => load && number(load.totals.workflow?.pending ?? 0), "numeric"],
     !!kind && [`${kind.title}/s`, ({ load }) => load && number(load.totals[kind.name].per_s), "numeric"],
-    ["CPU", ({ load }) => load && percent(load.cpu, 1), "numeric wide"],
-    ["Memory", ({ load }) => load && `${number(load.memory_bytes / 1e6)} MB`, "numeric wide"],
+    ["CPU", ({ load }) => load && percent(load.cpu, 1), "numeric"],
+    ["Memory", ({ load }) => load && `${number(load.memory_bytes / 1e6)} MB`, "numeric"],
     ["Started", (node) => moment(node.started), "numeric"],
   ]);
 }

@@ -83,7 +83,7 @@ function queuesPanel() {
           (row) => places(row) > 0 && `${number(taken(row))} of ${number(places(row))}`,
           "numeric",
         ],
-        ["Load", (row) => places(row) > 0 && meter(taken(row), places(row)), "wide"],
+        ["Load", (row) => places(row) > 0 && meter(taken(row), places(row))],
         ["Limits", limits, "wrap"],
         ["Keys", ({ queue }) => queue !== "default" && pick({ keys: queue, after: "" }, "Show keys")],
         ["Actions", (row) => actions(row, all_paused), "controls"],

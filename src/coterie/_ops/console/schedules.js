@@ -3,7 +3,7 @@
 import { offer } from "./actions.js";
 import { capitalize, duration, list, moment } from "./format.js";
 import { live } from "./live.js";
-import { address, param } from "./route.js";
+import { address, param, runAddress } from "./route.js";
 import { cli } from "./session.js";
 import {
   alarm,
@@ -50,12 +50,9 @@ export function schedules() {
         padded(filter("search", "Name contains")),
         table(all, { key: ({ name }) => name, current: chosen?.name, empty: "No schedule matches." }, [
           ["Schedule", ({ name }) => pick({ schedule: name }, name), "wrap"],
-          ["When", ({ when }) => when.words, "wrap wide"],
-          ["Running on", ({ running }) => list(running.map(({ node }) => node ?? "")) || "–", "wide"],
-          [
-            "Last run",
-            ({ history }) => (history.length ? outcome(history[history.length - 1]) : faint("none yet")),
-          ],
+          ["When", ({ when }) => when.words, "wrap"],
+          ["Running on", ({ running }) => list(running.map(({ node }) => node ?? "")) || "–"],
+          ["Last run", ({ history }) => lastRun(history.at(-1))],
           ["Next", nextTick, "numeric"],
         ]),
         footer(cli("schedules")),
@@ -88,6 +85,15 @@ function unlisted() {
 /** @param {Schedule["history"][number]} tick */
 const outcome = (tick) => badge(STATES[tick.outcome] ?? "failed", capitalize(tick.outcome));
 
+/** @param {Schedule["history"][number]} [tick] */
+const lastRun = (tick) =>
+  tick ? [outcome(tick), " ", moment(tick.started ?? tick.tick)] : faint("none yet");
+
+/** A parked tick is continued on the page of its run. @param {Schedule["history"][number]} tick */
+function runOf({ run, outcome }) {
+  return run && link(runAddress(run), outcome === "parked" ? "Retry or cancel its run" : "See the run");
+}
+
 /** @param {Schedule} schedule */
 function schedulePanel({ name, paused, history }) {
   return panel(
@@ -103,9 +109,10 @@ function schedulePanel({ name, paused, history }) {
       [
         ["Due", ({ tick }) => moment(tick)],
         ["Outcome", outcome],
-        ["Node", ({ node }) => node, "wide"],
+        ["Node", ({ node }) => node],
         ["Took", ({ took_s }) => duration(took_s), "numeric"],
         ["Error", ({ error }) => error, "wrap"],
+        ["Run", runOf],
       ],
     ),
   );

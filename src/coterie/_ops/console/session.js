@@ -37,6 +37,11 @@ export function askForValues(label) {
   return about().may_act && !showsValues() && button(label, ask);
 }
 
+/** What stands in place of stored values unless `showsValues`. @param {string} what */
+export function withheld(what) {
+  return remark(askForValues("Show values") || `Only operators may read ${what}.`);
+}
+
 /** Show a command for this app. @param {string} name @param {string[]} args */
 export function cli(name, ...args) {
   const dashes = args.some((each) => each.startsWith("-")) ? ["--"] : [];

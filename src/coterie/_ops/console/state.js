@@ -4,7 +4,7 @@ import { actionButton } from "./actions.js";
 import { duration, list } from "./format.js";
 import { live } from "./live.js";
 import { param, setParams } from "./route.js";
-import { about, cli } from "./session.js";
+import { cli, showsValues, withheld } from "./session.js";
 import { decodingProblem } from "./stored.js";
 import {
   button,
@@ -51,8 +51,8 @@ export function state() {
     panel(
       chosen ? `Entries of ${chosen.name}` : "Entries",
       { columns: 7, detail: true },
-      !about().may_act
-        ? remark("Only operators may read entries.")
+      !showsValues()
+        ? withheld("entries")
         : chosen
           ? entries(chosen)
           : remark("Pick a map to see its entries."),
@@ -88,11 +88,11 @@ function lockPanel({ locks }) {
     (locks.length > MAX_LOCKS || !!param("lock")) && padded(filter("lock", "Name contains")),
     table(oldest, { key: ({ kind, name }) => `${kind} ${name}`, empty }, [
       ["Name", ({ name }) => name, "wrap"],
-      ["Kind", ({ kind }) => (kind === "election" ? "leader" : kind), "wide"],
+      ["Kind", ({ kind }) => (kind === "election" ? "leader" : kind)],
       ["Holder", ({ holders }) => list(holders.map(({ node }) => node))],
       ["Requested", (lock) => `${duration(age(lock))} ago`, "numeric"],
-      ["Waiting", ({ waiters }) => waiters.length, "numeric wide"],
-      ["Token", ({ holders }) => holders[0]?.token, "numeric wide"],
+      ["Waiting", ({ waiters }) => waiters.length, "numeric"],
+      ["Token", ({ holders }) => holders[0]?.token, "numeric"],
       // The token keeps a late click from taking the lock from its next holder.
       [
         "Actions",
@@ -129,7 +129,7 @@ function entries({ name }) {
               undecodable ? [shortened(undecodable.raw), decodingProblem(undecodable)] : shortened(value),
             "wrap",
           ],
-          ["Version", ({ version }) => version, "numeric wide"],
+          ["Version", ({ version }) => version, "numeric"],
           [
             "Actions",
             ({ key, value, undecodable, version: expect }) => [

@@ -30,14 +30,14 @@ function workersPanel() {
     loaded(workerList(), ({ workers }) =>
       table(workers, { key: ({ kind, name }) => `${kind} ${name}`, empty: "No worker is running." }, [
         ["Name", ({ name }) => name, "wrap"],
-        ["Kind", ({ kind }) => kind, "wide"],
+        ["Kind", ({ kind }) => kind],
         ["State", (worker) => (worker.is_silent ? badge("warning", trouble(worker)) : badge("done", "Up"))],
         ["Queues", ({ queues }) => queues.join(", ") || "all", "wrap"],
         ["Slots", ({ slots }) => number(slots), "numeric"],
         [
           "Last heard",
           ({ heard_s }) => (heard_s === null ? "within its lease" : `${duration(heard_s)} ago`),
-          "numeric wide",
+          "numeric",
         ],
       ]),
     ),

@@ -49,7 +49,7 @@ class Login:
         self.sessions: ApiKeys = ApiKeys(runtime, "session")
         self._runtime = runtime
         self._session_s = config.session_s
-        self._has_console = runtime.node is not None and config.console is not False
+        self._has_console = bool(runtime.node) and config.console is not False
         self.routes: dict[str, tuple[str, Callable[[Exchange], Awaitable[None]]]] = {
             _PAGE: ("GET", self._form),
             _LINK: ("POST", self._use_link),

@@ -4,7 +4,7 @@ import { actionButton } from "./actions.js";
 import { count, duration, list, moment, number, sum } from "./format.js";
 import { live } from "./live.js";
 import { param } from "./route.js";
-import { about, cli } from "./session.js";
+import { cli, showsValues, withheld } from "./session.js";
 import { storedValue } from "./stored.js";
 import {
   alarm,
@@ -66,9 +66,9 @@ function actors() {
 function details(type) {
   return [
     placement(type),
-    about().may_act
+    showsValues()
       ? [busiest(type), actorPanel(type), failing(type)]
-      : panel("Busiest actors", {}, remark("Only operators may see the keys and the state of actors.")),
+      : panel("Busiest actors", {}, withheld("the keys and the state of actors")),
   ];
 }
 
@@ -76,7 +76,7 @@ function details(type) {
 function summary(types) {
   const nodes = types.flatMap((type) => type.nodes);
   const unowned = sum(types, (type) => type.unowned);
-  const hot = (about().may_act && live("activations", {}).data?.filter((each) => each.hot)) || [];
+  const hot = (showsValues() && live("activations", {}).data?.filter((each) => each.hot)) || [];
   return [
     heading("Actors", {
       Active: number(sum(nodes, (node) => node.active)),
@@ -102,7 +102,7 @@ function placement({ name, partitions, nodes }) {
     { columns: 7, note: count(partitions, "partition") },
     table(nodes, { key: ({ node }) => node, empty: "No node hosts this type." }, [
       ["Node", ({ node }) => node],
-      ["Share", (node) => meter(node.partitions, partitions), "wide"],
+      ["Share", (node) => meter(node.partitions, partitions)],
       ["Partitions", (node) => node.partitions, "numeric"],
       ["Active", ({ active }) => number(active), "numeric"],
       ["Messages/s", ({ messages_per_s }) => number(messages_per_s), "numeric"],
@@ -124,7 +124,7 @@ function busiest({ name }) {
         ["Key", (actor) => row(opener(actor), actor.hot && badge("warning", "Hot")), "wrap"],
         ["Node", ({ node }) => node],
         ["Messages/s", ({ messages_per_s }) => number(messages_per_s), "numeric"],
-        ["Waiting", ({ waiting }) => waiting, "numeric wide"],
+        ["Waiting", ({ waiting }) => waiting, "numeric"],
       ]),
     ),
   );
@@ -173,9 +173,9 @@ function failing({ name, nodes }) {
 function reminderTable(reminders) {
   return table(reminders, { key: ({ key, name }) => `${key}/${name}`, empty: "No reminders." }, [
     ["Reminder", ({ name, every_s }) => [name, every_s && faint(` every ${duration(every_s)}`)], "wrap"],
-    ["Actor", opener, "wrap wide"],
+    ["Actor", opener, "wrap"],
     ["Due", ({ due, parked }) => (parked ? badge("parked") : moment(due))],
-    ["Failures", ({ failures, error }) => (failures ? `${failures}: ${error}` : faint("none")), "wrap wide"],
+    ["Failures", ({ failures, error }) => (failures ? `${failures}: ${error}` : faint("none")), "wrap"],
     [
       "Actions",
       ({ type: name, key, name: reminder, parked }) => {

@@ -5,7 +5,7 @@ import { duration, list, moment, number, sum } from "./format.js";
 import { highlightError, highlightTraceback } from "./highlight.js";
 import { live } from "./live.js";
 import { here, param } from "./route.js";
-import { about, cli } from "./session.js";
+import { cli, showsValues, withheld } from "./session.js";
 import { storedValue } from "./stored.js";
 import {
   badge,
@@ -24,7 +24,6 @@ import {
   panel,
   pick,
   prose,
-  remark,
   table,
 } from "./widgets.js";
 
@@ -56,12 +55,12 @@ function topics() {
         { columns: 5 },
         table(all, { key: ({ topic }) => topic, current: chosen?.topic }, [
           ["Topic", ({ topic }) => pick({ topic, letter: "", group: "", skip: "" }, topic), "wrap"],
-          ["Events", ({ events }) => number(events), "numeric wide"],
+          ["Events", ({ events }) => number(events), "numeric"],
           [
             "Events/s",
             ({ topic }) =>
               rates && number(rates.find(({ labels }) => labels.topic === topic)?.red.per_s ?? 0),
-            "numeric wide",
+            "numeric",
           ],
           ["Lag", ({ groups }) => number(sum(groups, (group) => group.lag)), "numeric"],
           ["Dead letters", ({ dead_letters: n }) => alarm("warning", n), "numeric"],
@@ -108,7 +107,7 @@ function partitions(groups) {
       ["Partition", (each) => each.partition, "numeric"],
       ["Node", (each) => each.node ?? "none"],
       ["Lag", (each) => number(each.lag), "numeric"],
-      ["Lag as a bar", (each) => meter(each.lag, scale), "controls wide"],
+      ["Lag as a bar", (each) => meter(each.lag, scale), "controls"],
       ["Oldest", (each) => (each.expired ? badge("warning", "Expired") : duration(each.oldest_s)), "numeric"],
     ],
   );
@@ -116,7 +115,7 @@ function partitions(groups) {
 
 /** @param {TopicSummary} topic */
 function deadLetters({ topic: name, dead_letters: total }) {
-  if (!about().may_act) return panel("Dead letters", {}, remark("Only operators may read events."));
+  if (!showsValues()) return panel("Dead letters", {}, withheld("events"));
   const skip = Math.max(0, parseInt(param("skip")) || 0);
   const answer = live("dead_letters", { name, skip, limit: PAGE });
   const more = answer.data?.more;
@@ -141,7 +140,7 @@ function deadLetters({ topic: name, dead_letters: total }) {
             ["Event", ({ id, key, group }) => pick({ topic: name, letter: id, group }, key || id), "wrap"],
             ["Group", ({ group }) => group, "wrap"],
             ["Error", ({ error }) => error.slice(0, 200), "wrap"],
-            ["Failed", ({ time }) => moment(time), "numeric wide"],
+            ["Failed", ({ time }) => moment(time), "numeric"],
           ],
         ),
       ),

@@ -81,12 +81,12 @@ function mapTable(all, chosen, nodes) {
   return table(all, { key: ({ name }) => name, current: chosen?.name, empty: "This app has no maps." }, [
     ["Map", (map) => name(map) || link(address("state", { map: map.name }), map.name), "wrap"],
     ["Consistency", ({ consistency }) => capitalize(consistency)],
-    ["Values", ({ type }) => code(type), "wrap wide"],
+    ["Values", ({ type }) => code(type), "wrap"],
     ["Copies", (map) => copied(map) || engine, "wrap"],
-    ["Keys", merged(({ keys }) => figure(keys)), "numeric wide"],
-    ["Undelivered", merged(({ undelivered }) => figure(undelivered)), "numeric wide"],
-    ["Waiting", merged(({ waiting_s }) => lag(waiting_s)), "numeric wide"],
-    ["Conflicts", merged(({ conflicts }) => figure(conflicts)), "numeric wide"],
+    ["Keys", merged(({ keys }) => figure(keys)), "numeric"],
+    ["Undelivered", merged(({ undelivered }) => figure(undelivered)), "numeric"],
+    ["Waiting", merged(({ waiting_s }) => lag(waiting_s)), "numeric"],
+    ["Conflicts", merged(({ conflicts }) => figure(conflicts)), "numeric"],
   ]);
 }
 
@@ -110,9 +110,9 @@ function edgePanel(map) {
         ],
         "wrap",
       ],
-      ["Syncs", ({ sync }) => code(sync.join(", ")), "wrap wide"],
-      ["Bytes up", ({ bytes_sent }) => number(bytes_sent), "numeric wide"],
-      ["Bytes down", ({ bytes_received }) => number(bytes_received), "numeric wide"],
+      ["Syncs", ({ sync }) => code(sync.join(", ")), "wrap"],
+      ["Bytes up", ({ bytes_sent }) => number(bytes_sent), "numeric"],
+      ["Bytes down", ({ bytes_received }) => number(bytes_received), "numeric"],
     ],
   );
   return edges.length > 0 && panel("Edge nodes", { note }, rows, footer(cli("maps edges")));
@@ -135,10 +135,10 @@ function copyPanel({ name, copies = [] }, nodes) {
     table(rows, { key: ({ name }) => name }, [
       ["Node", ({ name }) => name],
       ["State", nodeState, "wrap"],
-      ["Keys", ({ keys }) => figure(keys), "numeric wide"],
-      ["Records behind", ({ behind }) => figure(behind), "numeric wide"],
+      ["Keys", ({ keys }) => figure(keys), "numeric"],
+      ["Records behind", ({ behind }) => figure(behind), "numeric"],
       ["Undelivered", ({ undelivered }) => figure(undelivered), "numeric"],
-      ["Waiting", ({ waiting_s }) => lag(waiting_s), "numeric wide"],
+      ["Waiting", ({ waiting_s }) => lag(waiting_s), "numeric"],
     ]),
     footer(cli("maps scan", name)),
   );

@@ -59,7 +59,7 @@ function services() {
           ["Method", ({ method }) => pick({ method }, method), "wrap"],
           ["Calls/s", ({ red }) => number(red?.per_s ?? 0), "numeric"],
           ["Failed", ({ method, red }) => (red?.per_s ? failures(method, red) : "–"), "numeric"],
-          ["Median", ({ red }) => duration(red?.p50_s), "numeric wide"],
+          ["Median", ({ red }) => duration(red?.p50_s), "numeric"],
           ["p99", ({ red }) => duration(red?.p99_s), "numeric"],
         ]),
       ),
