@@ -117,7 +117,8 @@ def classes_in(annotation: Annotation, package: griffe.Module) -> Iterator[str]:
     """Yield the paths of Coterie's classes in an annotation. An alias stands for the classes in it."""
     if isinstance(annotation, griffe.ExprName | griffe.ExprAttribute):
         path = annotation.canonical_path
-        if not path.startswith("coterie.") or path.endswith((".args", ".kwargs", "]")):  # `f[T]` is a parameter.
+        is_parameter = path.endswith((".args", ".kwargs", "]"))  # As in `state[T]`.
+        if is_parameter or not path.startswith("coterie."):
             return
         found = definition_of(package.modules_collection[path])
         if found.is_class and found.name not in EXEMPT:

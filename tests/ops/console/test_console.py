@@ -538,12 +538,16 @@ def test_an_observer_logs_in_gets_no_buttons_and_is_told_when_the_node_hangs(
         page.goto(shop.shell("coterie security login shop.py bob --role coterie-operator").strip())
         button(page, "Log in with this link").click()
         expect(page.locator(".bottom")).to_contain_text("bob")
+        asked = set()
+        page.on("request", lambda request: asked.add(request.url.rpartition("/")[2]))
         for view in ("actors", "state"):
             visit(page, view)
             expect(button(page, "Show values")).to_be_visible()
-        assert "maps scan" not in shop.printed()
-        button(page, "Show values").click()
-        wait_until(lambda: "maps scan" in shop.printed())  # The look is logged.
+        page.get_by_role("link", name="stock", exact=True).click()
+        expect(panel(page, "Entries of stock")).to_be_visible()
+        assert asked.isdisjoint({"activations", "scan_map"})
+        with page.expect_request("**/scan_map"):
+            button(page, "Show values").click()
 
 
 def check_no_values(page: Page, shop: Shop) -> None:

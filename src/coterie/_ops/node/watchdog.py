@@ -59,7 +59,7 @@ class LoopWatchdog:
     def _set_cpu_timer(self) -> None:
         if self._has_cpu_timer:
             # Between two ticks, threads without the interpreter's lock may use all cores.
-            limit_s = self._exit_after_s + 2 * _TICK_S * (os.process_cpu_count() or 1)
+            limit_s = self._exit_after_s + 2 * _TICK_S * (os.cpu_count() or 1)
             with self._timer_lock:
                 signal.setitimer(signal.ITIMER_VIRTUAL, 0 if self._stopped.is_set() else limit_s)
 

@@ -65,7 +65,7 @@ def test_the_system_authorities_imply_full_verification(monkeypatch: pytest.Monk
     "url", ["host/shop?dbname=other", "host/shop?port=6432", "host:1/shop?port=2", "ann@host/shop?user=bob"]
 )
 def test_an_option_that_libpq_would_prefer_is_refused(url: str) -> None:
-    with pytest.raises(InvalidConfiguration, match="contradicts the .* the rest of the URL"):
+    with pytest.raises(InvalidConfiguration, match=r"contradicts the .* the rest of the URL"):
         PostgresConfig.from_url(f"postgresql://{url}")
     PostgresConfig.from_url("postgresql://ann@host/shop?user=ann&dbname=shop&port=5432")
 
