@@ -62,7 +62,7 @@ def test_a_stuck_workflow_is_found_and_retried(page: Page, shop: Shop) -> None:
     page.goto("#health")
     shop.buy("stuck", sku="cup")
     finding = page.get_by_role("listitem").filter(has_text="coterie runs show shop.py")
-    expect(finding).to_contain_text("Problem")
+    expect(finding).to_contain_text("Warning")
     expect(page).to_have_title(re.compile(r"\(\d+\)"))
     finding.get_by_role("link").click()
     page.get_by_role("link", name="checkout/stuck").click()
