@@ -21,10 +21,10 @@ class Worker:
         self.next: Any = None
 
     async def remaining(self) -> float | None:
-        """Return how much time the call has, in seconds."""
+        """Return how much time the call has, in seconds, without the rounding errors of floats."""
         self.contexts.append(current())
         deadline = current().deadline
-        return None if deadline is None else deadline - asyncio.get_running_loop().time()
+        return None if deadline is None else round(deadline - asyncio.get_running_loop().time(), 9)
 
     async def wait(self) -> None:
         self.started += 1
