@@ -118,12 +118,13 @@ def _state_of(
 
 @query("actors reminders", data=True)
 async def reminders(
-    runtime: Runtime, name: str = "", *, failing: bool = False, limit: _Listed = 100
+    runtime: Runtime, name: str = "", *, failing: bool = False, search: str = "", limit: _Listed = 100
 ) -> list[ReminderSummary]:
     """List the first reminders that a scan finds: of all actors, or of those of the type NAME.
 
     Options:
         --failing: Only reminders that are parked, or whose last attempt failed.
+        --search: Only reminders with this text in the key of their actor, or in the class of their error.
 
     Examples:
         coterie actors reminders examples/auction.py --failing
@@ -134,7 +135,7 @@ async def reminders(
         specs = [_spec(runtime, name)]
     for spec in specs:
         found += await find_reminders(
-            runtime, spec, spec._keys.reminders, limit - len(found), failing=failing
+            runtime, spec, spec._keys.reminders, limit - len(found), failing=failing, search=search
         )
     return sorted(found, key=lambda each: each.due)
 

@@ -48,12 +48,14 @@ class ReminderSummary(msgspec.Struct, frozen=True):
 
 
 async def find_reminders(
-    runtime: Runtime, spec: ActorSpec, prefix: str, limit: int, *, failing: bool
+    runtime: Runtime, spec: ActorSpec, prefix: str, limit: int, *, failing: bool, search: str = ""
 ) -> list[ReminderSummary]:
     found = []
     async for page in pages(runtime.ports.store, prefix):
         for entry in page:
             each = read_reminder(entry.value)
+            if search not in each.actor_key and search not in each.error:
+                continue
             if each.failures or not (failing or each.is_cleanup):
                 name = unquoted(entry.key.rpartition("/")[2])
                 summary = ReminderSummary(

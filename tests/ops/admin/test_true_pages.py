@@ -7,7 +7,7 @@ import msgspec
 import pytest
 from virtual import until, virtual
 
-from coterie import App, Retry, receive, step
+from coterie import App, Retry, gather, receive, step
 from coterie._core.cluster.members import members_of
 from coterie._core.ports.store import Commit, Put
 from coterie._ops.admin.maps import put_entry, scan_map
@@ -16,7 +16,7 @@ from coterie._ops.admin.queues import pause_queue
 from coterie._ops.admin.registry import endpoint_of
 from coterie._ops.admin.run_changes import cancel_runs, delete_runs, retry_runs
 from coterie._ops.admin.run_details import show_run
-from coterie._ops.admin.runs import list_runs
+from coterie._ops.admin.runs import list_runs, run_errors
 from coterie._ops.admin.schedules import schedules
 from coterie._ops.admin.workers import list_workers
 from coterie._ops.doctor.doctor import doctor
@@ -25,6 +25,7 @@ from coterie.actors import admin as actors_admin
 from coterie.actors.spec import ActorSpec
 from coterie.events import Topic
 from coterie.events.ops.admin import dead_letters
+from coterie.services import client
 from coterie.testing import Cluster
 
 ONCE = Retry(attempts=1)
@@ -163,6 +164,61 @@ async def test_the_row_of_a_workflow_has_the_error_of_a_step_that_keeps_failing(
         assert "charge" in row.note
         assert "the bank is down" in row.note
         assert (await show_run(runtime, run.path)).story.count("the bank is down") == 1
+
+
+@pytest.mark.parametrize(("backoff_s", "branches"), [(2, 1), (3600, 1), (3600, 3)])
+@virtual
+async def test_a_step_that_keeps_failing_is_in_a_group_until_it_succeeds(
+    backoff_s: int, branches: int
+) -> None:
+    app = App("shop")
+    approved = app.signal("approved", bool)
+    bank = SimpleNamespace(is_down=True)
+
+    async def charge(_number: int) -> None:
+        if bank.is_down:
+            raise OSError("the bank is down")
+
+    @app.workflow
+    async def checkout() -> None:
+        retry = Retry(attempts=9, base_s=backoff_s, longest_s=backoff_s)
+        await gather(*(step(charge, n, retry=retry, key=str(n)) for n in range(branches)))
+        await receive(approved)
+
+    async with Cluster(app, nodes=1) as cluster:
+        runtime = cluster.nodes[0].runtime
+        run = await checkout.start()
+        await asyncio.sleep(backoff_s / 10)
+        [group] = await run_errors(runtime)
+        assert (group.error, group.message, group.count) == ("OSError", "the bank is down", 1)
+        bank.is_down = False
+        retried = await retry_runs(runtime, task=group.task, status=[group.status], error=group.selector)
+        assert retried.changed == [run.path]
+        await asyncio.sleep(5)
+        assert (await show_run(runtime, run.path)).signals == ("approved",)
+        assert await run_errors(runtime) == []
+
+
+@virtual
+async def test_failing_reminders_have_a_search() -> None:
+    app = App("shop")
+
+    @actor(app)
+    class Basket(Actor[int]):
+        async def add(self) -> None:
+            self.remind(self.expire, after_s=1)
+
+        async def expire(self) -> None:
+            raise KeyError if self.key == "bob" else OSError
+
+    async with Cluster(app, nodes=1) as cluster:
+        runtime = cluster.nodes[0].runtime
+        for key in "ada", "bob", "cleo":
+            await client(app, Basket).for_key(key).add()
+        await asyncio.sleep(5)
+        for search, key in {"cleo": "cleo", "KeyError": "bob"}.items():
+            [found] = await actors_admin.reminders(runtime, failing=True, search=search, limit=1)
+            assert found.key == key
 
 
 @virtual

@@ -109,7 +109,7 @@ def class_name(type_name: str) -> str:
 
 
 def error_of(run: RunRecord) -> RunError | None:
-    """Return why a run is retrying, is parked, is being undone or did not succeed."""
+    """Return why a run is retrying, is parked, is being undone or did not succeed, or retries a step."""
     outcome = run.outcome
     if run.status is Status.RETRYING:  # See `format_error`.
         type_name, _, message = outcome.error.partition(": ")
@@ -119,6 +119,8 @@ def error_of(run: RunRecord) -> RunError | None:
     elif outcome.cause is not None:
         type_name = outcome.cause.type_name
         message = outcome.cause.message
+    elif run.wait.error:
+        type_name, _, message = run.wait.error.partition(": ")
     else:
         return None
     return RunError(_as_text(class_name(type_name)), _as_text(redact(without_encoded_text(message))))

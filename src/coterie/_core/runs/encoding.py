@@ -58,19 +58,24 @@ def decode_run(value: bytes, hook: PayloadHook = PLAIN_PAYLOADS) -> RunRecord:
 
 def _with_errors(run: RunRecord, change: Callable[[str], str]) -> RunRecord:
     progress, outcome, cause = run.progress, run.outcome, run.outcome.cause
-    if not (cause or outcome.error or progress.last_error or progress.failed_attempts):
+    if not (cause or outcome.error or progress.last_error or progress.failed_attempts or run.wait.error):
         return run
     if cause is not None:
         cause = replace(cause, message=change(cause.message), traceback=change(cause.traceback))
-    # A retrying run is found by the type of its error. See `error_of`.
-    type_name, colon, message = outcome.error.partition(": ")
-    error = type_name + colon + change(message) if run.status is Status.RETRYING else change(outcome.error)
+    error = _with_message(outcome.error, change) if run.status is Status.RETRYING else change(outcome.error)
     attempts = with_texts(progress.failed_attempts, change)
     return replace(
         run,
+        wait=replace(run.wait, error=_with_message(run.wait.error, change)),
         progress=replace(progress, last_error=change(progress.last_error), failed_attempts=attempts),
         outcome=replace(outcome, cause=cause, error=error, traceback=change(outcome.traceback)),
     )
+
+
+def _with_message(error: str, change: Callable[[str], str]) -> str:
+    """Change an error except for its type, by which a run is found. See `error_of`."""
+    type_name, colon, message = error.partition(": ")
+    return type_name + colon + change(message)
 
 
 def apply_note(encoded: bytes, queued: RunRecord) -> RunRecord:

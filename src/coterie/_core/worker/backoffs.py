@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 
 from ..concurrency.background import ignore_error
+from ..runs import transitions
 from ..runs.causes import FailedAttempt
 from ..runs.delays import Delay, DelayedStep, backoffs_of, is_delay_key, put_delay, read_delay
 from ..runs.exceptions import RunSuspended
@@ -28,6 +29,8 @@ class Backoffs:
         """By position and key, the entries of earlier owners."""
         self._left: set[str] = set()
         """The keys of the backoffs with which the run is leaving this node."""
+        self.left_error: str = ""
+        """The last error of one of their steps."""
 
     async def load(self) -> None:
         """Read the entries of earlier owners. Call `RunWriter.load_journal` first."""
@@ -52,6 +55,8 @@ class Backoffs:
         """Call `sleep`. A cancellation cuts it short, and so does `retry`, if there is a `delay` to store."""
         writer = self._writer
         key = ""
+        last_error = attempts[-1].error if attempts and delay is not None else ""
+        await self._show(last_error)
         if delay is None:
             await writer.save()
         else:
@@ -72,9 +77,16 @@ class Backoffs:
             sleeping.add_done_callback(ignore_error)
         if not sleeping.cancelled() and (error := sleeping.exception()) is not None:
             self._left.add(key)
+            self.left_error = last_error
             raise error
+        await self._show("")
         if key:
             await self._delete(key)
+
+    async def _show(self, error: str) -> None:
+        """Put a step's error in the run's record, unless that would fence off the calls of other branches."""
+        if not self._writer.branches and error != self._writer.run.wait.error:
+            await self._writer.apply(partial(transitions.with_step_error, error=error))
 
     async def _delete(self, *keys: str) -> None:
         if keys:

@@ -293,6 +293,7 @@ class Waits:
         signals = sorted({wait.signal for wait in suspension.waits if wait.signal})
         until = min((wait.until for wait in suspension.waits), default=0.0)
         waiting = transitions.suspend(run, until=until, signals=tuple(signals))
+        waiting = transitions.with_step_error(waiting, error=self._owned.backoffs.left_error)
         if mailbox.oldest(*signals) is not None:
             return transitions.wake(waiting, at=self._clock.time())  # A signal has arrived meanwhile.
         if not suspension.children:

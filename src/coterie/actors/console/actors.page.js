@@ -32,6 +32,8 @@ import {
 
 /** @import { ActorType, ReminderSummary } from "coterie-api" */
 
+const MAX_REMINDERS = 100;
+
 /** @type {import("./pages.js").Page} */
 export const page = {
   name: "actors",
@@ -162,10 +164,13 @@ function actorPanel({ name }) {
 /** @param {ActorType} type */
 function failing({ name, nodes }) {
   if (!nodes.some((node) => node.failing_reminders)) return null;
+  const args = { name, failing: true, search: param("search"), limit: MAX_REMINDERS };
+  const answer = live("reminders", args, { everyS: 10, smooth: true });
   return panel(
     "Failing reminders",
-    {},
-    loaded(live("reminders", { name, failing: true }, { everyS: 10 }), reminderTable),
+    { note: answer.data?.length === MAX_REMINDERS && `only the first ${MAX_REMINDERS}` },
+    padded(filter("search", "Actor or error contains")),
+    loaded(answer, reminderTable),
   );
 }
 

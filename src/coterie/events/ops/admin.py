@@ -207,7 +207,7 @@ async def dead_letters(
     consequence="Only the group that failed to handle an event receives it again. "
     "Unless the cause is fixed, it "
     "becomes a dead letter again.",
-    done="Dead letters replayed: {result}.",
+    done="Dead letters sent to their groups again: {result}.",
     count=_count,
     json="replayed",
 )

@@ -120,8 +120,8 @@ def test_dead_letters_are_shown_and_resolved_once(run: Any) -> None:
     assert run("dead-letters", "drop", *POSTS, "--all", "--group", "others") == "Dead letters dropped: 0.\n"
     assert run("dead-letters", "drop", *POSTS, second["id"]) == "Dead letters dropped: 1.\n"
     Path("mended").touch()
-    assert run("dead-letters", "replay", *POSTS, "--all") == "Dead letters replayed: 1.\n"
-    assert run("dead-letters", "replay", *POSTS, "--all") == "Dead letters replayed: 0.\n"
+    assert run("dead-letters", "replay", *POSTS, "--all") == "Dead letters sent to their groups again: 1.\n"
+    assert run("dead-letters", "replay", *POSTS, "--all") == "Dead letters sent to their groups again: 0.\n"
     work(lambda read: read == {"bad": 1, "others": 2})
     assert listed(run)["dead_letters"] == 0
     assert tailed(run, "--from", "earliest") == ["bad", "bad too"]
