@@ -31,6 +31,7 @@ _TRACEBACK = "".join(f'  File "shop/part{line}.py", line {line}, in send\n' for 
 app = App("incident")
 app.queue("mail")
 app.queue("reports")
+_stock = app.map("stock", int)
 _relays = itertools.count()
 
 
@@ -45,6 +46,11 @@ async def relay() -> None:
 async def relayed() -> int:
     """Return about how many tasks the node has run."""
     return next(_relays)
+
+
+@app.cron("0 3 29 2 *")
+async def leap_day() -> None:
+    """Give the page of schedules a row."""
 
 
 async def count_words(line: int) -> int:
@@ -96,11 +102,18 @@ async def store_runs(url: str, count: int, *, of: int, with_children: bool = Fal
             await asyncio.gather(*map(runs.store.commit, commits))
 
 
-# Only the id changes in the record. The searches read the columns.
+async def store_entries(url: str) -> None:
+    """Store more entries of a map than the console shows at once."""
+    async with app.connect(url):
+        await asyncio.gather(*(_stock.put(f"sku-{number}", number) for number in range(100)))
+
+
+# In the record, only the id and the start time change, which make up a cursor. The searches read the columns.
 _COPY = SQL("""
 INSERT INTO coterie.run_rows (id, key, record, created, ended, sort_at, arguments, error_message, {unchanged})
 SELECT new_id, replace(key, id, new_id),
-  overlay(record PLACING new_id::bytea FROM position(id::bytea IN record)),
+  overlay(overlay(record PLACING new_id::bytea FROM position(id::bytea IN record))
+    PLACING float8send(created + %(later_s)s) FROM position(float8send(created) IN record)),
   created + %(later_s)s, ended + %(later_s)s, sort_at + %(later_s)s,
   arguments || jsonb_build_object('customer', (arguments ->> 'customer')::int + %(first)s),
   replace(error_message, 'address', 'address ' || new_id), {unchanged}
