@@ -1,6 +1,7 @@
 """An incident in Django's admin, played in Chromium on the project in django_site/."""
 
 import re
+import shlex
 import socket
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -252,3 +253,57 @@ def test_a_sentence_has_the_time_zone_of_the_project_and_schedules_have_a_search
     assert "is scheduled for 2036-01-01 09:00:00 JST" in pages
     assert "No schedule matches." in pages
     assert "<none>" not in pages
+
+
+PARK = """
+from library.tasks import bind
+
+bind.options(id="the first edition").sync.start("Emma" * 100)
+"""
+SCROLLS_SIDEWAYS = """[...document.querySelectorAll("html, #main, #content-start, #content")]
+    .filter((each) => each.scrollWidth > each.clientWidth).map((each) => each.id || each.tagName)"""
+
+
+@pytest.mark.nightly
+def test_a_parked_run_fits_the_screen_and_says_where_to_terminate_it(tmp_path: Path) -> None:
+    site = Site(tmp_path, LOANS="0")
+    site.manage("migrate")
+    with served(site) as url, chromium() as browser, site.started(*WORKER):
+        site.manage("shell", "-c", INCIDENT + PARK)
+        page = open_runs(browser, url, "root")
+        wait_until(lambda: count(page, "status=parked") == 1)
+        page.reload()
+        page.get_by_role("link", name="bind/the first edition").click()
+        expect(page.locator("#steps tbody tr")).to_have_count(2)
+        for width in 1280, 400:
+            page.set_viewport_size({"width": width, "height": 800})
+            assert page.evaluate(SCROLLS_SIDEWAYS) == [], width
+        hint = page.locator("p", has_text="To terminate")
+        expect(hint).to_contain_text("Use the console")
+        program, *words = shlex.split(hint.locator("code").inner_text())
+        assert program == "manage.py"
+        site.manage(*words)
+        page.reload()
+        expect(page.locator("#status")).to_have_text("Cancelled")
+        expect(hint).to_have_count(0)
+
+
+@pytest.mark.nightly
+def test_the_admin_deletes_no_run_that_fails_after_its_question(tmp_path: Path) -> None:
+    site = Site(tmp_path, LOANS="120")
+    site.manage("migrate")
+    with served(site) as url, chromium() as browser, site.started(*WORKER):
+        site.manage("shell", "-c", INCIDENT)
+        page = open_runs(browser, url, "root")
+        wait_until(lambda: count(page, "status=failed") == 108)
+        page.goto(f"{RUNS}?status=failed")
+        page.get_by_label("Select all runs on this page").check()
+        page.get_by_role("link", name="Select all 108 runs").click()
+        page.get_by_label("Action:").select_option("delete")
+        page.get_by_role("button", name="Go", exact=True).click()
+        expect(page.locator("#bulk")).to_contain_text("want to delete 108 runs?")
+        site.manage("shell", "-c", "from library.tasks import *\nfor n in range(5): remind.delay(n, 0)")
+        wait_until(lambda: count(page, "status=failed") == 113)
+        page.get_by_role("button", name="Yes").click()
+        expect(page.get_by_role("status")).to_have_text("Finished. Deleted 108 of 108. 0 refused.")
+        assert count(page, "status=failed") == 5

@@ -144,3 +144,12 @@ async def stamp(shelf: str, password: str) -> None:
 @app.workflow
 async def lend(title: str) -> None:
     await step(stamp, await step(look_up, title), "hunter2", retry=Retry(attempts=1))
+
+
+async def glue(title: str) -> str:
+    return title
+
+
+@app.workflow
+async def bind(title: str) -> None:
+    await step(stamp, await step(glue, title, pivot=True), "hunter2", retry=Retry(attempts=1))
