@@ -14,6 +14,7 @@ from coterie._ops.admin.queues import list_queues, set_queue
 from coterie._ops.admin.registry import endpoint_of
 from coterie._ops.admin.run_changes import cancel_runs, delete_runs, signal_runs
 from coterie._ops.admin.run_details import show_run
+from coterie._ops.admin.schedules import run_schedule
 from coterie.errors import Conflict, InvalidArgument
 from coterie.events import Topic
 from coterie.events.ops.admin import dead_letters, drop_dead_letters, replay_dead_letters
@@ -133,11 +134,47 @@ async def test_only_the_dead_letters_that_were_shown_are_closed() -> None:
             await ask(runtime, each, name="orders", all_=True)
             for each in (drop_dead_letters, replay_dead_letters)
         ]
-        await publish(3)
-        for _, confirm in questions:
-            with pytest.raises(Conflict, match="confirmed for 1 dead letter, but 3 match"):
-                await confirm()
-        assert len(await groups()) == 3
+        await drop_dead_letters(runtime, "orders", all_=True)
+        await asyncio.sleep(1)
+        await publish(2)
+        await drop_dead_letters(runtime, "orders", all_=True, group="mail")
+        assert [(shown, await confirm()) for shown, confirm in questions] == [(1, 0), (1, 0)]
+        assert await groups() == ["billing"]
+
+
+@virtual
+async def test_a_later_run_with_the_id_of_a_confirmed_one_is_not_deleted() -> None:
+    app = App("shop")
+
+    @app.task
+    async def count(number: int) -> int:
+        return number
+
+    async with Cluster(app, nodes=1) as cluster:
+        runtime = cluster.nodes[0].runtime
+        await count.options(id="c").run(1)
+        _, confirm = await ask(runtime, delete_runs, paths=("count/c",))
+        assert (await confirm()).changed == ["count/c"]
+        await asyncio.sleep(1)
+        await count.options(id="c").run(2)
+        assert "a later run with the same id" in (await confirm()).refused["count/c"].message
+        assert await count.handle("c").result() == 2
+
+
+@virtual
+async def test_a_repeated_request_runs_a_schedule_once() -> None:
+    app = App("shop")
+    ticks = []
+
+    @app.cron("0 3 1 6 *")
+    async def close() -> None:
+        ticks.append(None)
+
+    async with Cluster(app, nodes=1) as cluster:
+        for key in "first", "first", "second":
+            await run_schedule(cluster.nodes[0].runtime, "close", key=key)
+            await asyncio.sleep(10)
+        assert len(ticks) == 2
 
 
 @virtual

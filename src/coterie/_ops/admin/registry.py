@@ -140,7 +140,7 @@ class Preview(msgspec.Struct, frozen=True):
     command: str
     count: int | None = None
     """See `Endpoint.count`."""
-    pinned: dict[str, str | int] = {}
+    pinned: dict[str, str | float] = {}
     """See `Endpoint.pinned`."""
 
 
@@ -186,7 +186,7 @@ class Endpoint:
     """Returns the confirmation prompt for the given arguments, if any. `--yes` skips the prompt."""
     count: Callable[[Runtime, SimpleNamespace], Awaitable[int]] | None = None
     """Returns how many items the action would touch with the given arguments. It then takes `expect`."""
-    period: Callable[[Runtime, SimpleNamespace], Awaitable[dict[str, str]]] | None = None
+    period: Callable[[Runtime, SimpleNamespace], Awaitable[Mapping[str, str | float]]] | None = None
     """Returns the arguments that keep the action to the items that exist now."""
     danger: str = ""
     """Why the command refuses to run without `--force`."""
@@ -223,12 +223,12 @@ class Endpoint:
     def _parameters(self) -> list[Parameter]:
         return parameters_of(self.function)
 
-    async def pinned(self, runtime: Runtime, given: SimpleNamespace) -> dict[str, str | int]:
+    async def pinned(self, runtime: Runtime, given: SimpleNamespace) -> dict[str, str | float]:
         """Return the arguments that a confirmation adds, so that the action does no more than it shows."""
         if self.count is None:
             return {}
         period = {} if self.period is None else await self.period(runtime, given)
-        return {**period, "expect": await self.count(runtime, SimpleNamespace(**vars(given) | period))}
+        return {**period, "expect": await self.count(runtime, SimpleNamespace(**vars(given) | dict(period)))}
 
     def preview(self, target: str, arguments: Mapping[str, object]) -> Preview:
         """Describe the action, and give the equivalent command line for the application `target`."""
@@ -335,7 +335,7 @@ def action[F: Callable[..., Awaitable[object]]](
     done: str = "{result}",
     question: Callable[[Runtime, SimpleNamespace], Awaitable[str]] | None = None,
     count: Callable[[Runtime, SimpleNamespace], Awaitable[int]] | None = None,
-    period: Callable[[Runtime, SimpleNamespace], Awaitable[dict[str, str]]] | None = None,
+    period: Callable[[Runtime, SimpleNamespace], Awaitable[Mapping[str, str | float]]] | None = None,
     danger: str = "",
     **printing: Unpack[_Printing],
 ) -> Callable[[F], F]:

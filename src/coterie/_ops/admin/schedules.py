@@ -200,13 +200,16 @@ async def resume_schedule(runtime: Runtime, name: str) -> None:
     done="A node is about to run {name}.",
     json=lambda given: {"schedule": given.name, "requested": True},
 )
-async def run_schedule(runtime: Runtime, name: str) -> None:
+async def run_schedule(runtime: Runtime, name: str, *, key: str = "") -> None:
     """Have a node begin one extra run of the schedule now. The regular ticks stay as they are.
+
+    Options:
+        --key: An idempotency key. Repeating the command with the same key begins no further run.
 
     Examples:
         coterie schedules run shop:app close_the_day
     """
-    await (await find_schedule(runtime, name)).trigger()
+    await (await find_schedule(runtime, name)).trigger(key=key)
 
 
 @action(

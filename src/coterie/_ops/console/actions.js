@@ -27,6 +27,7 @@ import { button, command, footer, loaded, problem, prose, remark, withValue } fr
  * @property {string} [effect] What `offer` shows in place of the general consequence.
  * @property {string} [title] Replaces the dialog's general question.
  * @property {string} [consequence] Replaces the dialog's general consequence.
+ * @property {keyof Api[Name]["args"]} [keyed] The argument for an idempotency key, which the dialog chooses.
  * @property {boolean} [primary]
  */
 
@@ -62,6 +63,11 @@ export function preview(name, args, smooth = false) {
   return live(`${name}/preview`, args, { once: true, smooth });
 }
 
+/** An id that makes a request safe to send again. */
+export function randomId() {
+  return [...crypto.getRandomValues(new Uint8Array(12))].map((n) => n.toString(16).padStart(2, "0")).join("");
+}
+
 export function reasonField() {
   return h(
     "label",
@@ -93,6 +99,7 @@ function checkNotRefused(paths, result) {
  */
 export function confirm(label, name, initial, options) {
   const { fields = {}, finish = (args) => args, editor, done, title, consequence } = options;
+  const key = options.keyed ? { [options.keyed]: randomId() } : {};
   let args = initial;
   /** What the fields show. They are drawn anew after a login. @type {Record<string, string>} */
   const typed = {};
@@ -110,7 +117,7 @@ export function confirm(label, name, initial, options) {
     redraw();
     try {
       const reason = event.target.reason.value;
-      const given = { ...finish(args), ...editor?.args({ masked: false }), ...pinned, reason };
+      const given = { ...finish(args), ...editor?.args({ masked: false }), ...pinned, ...key, reason };
       const { message, result } = await request(name, given);
       checkNotRefused(given.paths, result);
       announce(message);

@@ -1,6 +1,6 @@
 // The dialogs that start a run and that send a signal.
 
-import { confirm } from "./actions.js";
+import { confirm, randomId } from "./actions.js";
 import { request } from "./api.js";
 import { h, redraw } from "./dom.js";
 import { TypedForm } from "./form.js";
@@ -58,8 +58,7 @@ function openStart({ starts }) {
   if (!starts.length) return announce("This app has no task that can be started from here.");
   const choice = new FormChoice(starts, param("task") || nameOfRun(param("run")).task);
   // The id is chosen here, so that sending the form again cannot start a second run.
-  const random = [...crypto.getRandomValues(new Uint8Array(12))].map((n) => n.toString(16).padStart(2, "0"));
-  const generatedId = random.join("");
+  const generatedId = randomId();
   const typed = { id: "", key: "", attributes: "" };
   /** @param {keyof typeof typed} name @param {string} label @param {string} placeholder */
   function field(name, label, placeholder) {

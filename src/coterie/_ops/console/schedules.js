@@ -100,7 +100,7 @@ function schedulePanel({ name, paused, history }) {
     name,
     { detail: true },
     padded(
-      offer("Run now", "run_schedule", { name }),
+      offer("Run now", "run_schedule", { name }, { keyed: "key" }),
       paused ? offer("Resume", "resume_schedule", { name }) : offer("Pause", "pause_schedule", { name }),
     ),
     table(

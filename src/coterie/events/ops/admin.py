@@ -29,6 +29,7 @@ TopicName = Annotated[str, Cli(metavar="TOPIC")]
 _Ids = Annotated[tuple[str, ...], Cli(metavar="ID")]
 _Group = Annotated[str, Cli(help="Only the dead letters of this group.")]
 _All = Annotated[bool, Cli(help="All open dead letters, or all those of --group.")]
+_Until = Annotated[float | None, Cli(help="Only those that had failed by then, in seconds since 1970.")]
 _Skip = Annotated[int, msgspec.Meta(ge=0), Cli(help="Leave out this many at the start of the list.")]
 
 
@@ -128,14 +129,24 @@ async def _selected(letters: DeadLetters, ids: Collection[str], group: str) -> A
 async def _count(runtime: Runtime, given: SimpleNamespace) -> int:
     """Return how many dead letters an action would close."""
     letters = DeadLetters(runtime, _find(runtime, given.name))
-    return sum([1 async for _ in _with_batches(letters, given.ids, given.group)])
+    return sum([1 async for _ in _with_batches(letters, given.ids, given.group, given.until)])
 
 
-async def _with_batches(letters: DeadLetters, ids: Collection[str], group: str) -> AsyncIterator[DeadLetter]:
+async def _period(runtime: Runtime, given: SimpleNamespace) -> dict[str, float]:
+    """Return the argument that keeps an action to the dead letters that are open now."""
+    letters = DeadLetters(runtime, _find(runtime, given.name))
+    times = [each.stored.time async for each in _with_batches(letters, given.ids, given.group, given.until)]
+    return {"until": max(times)} if times else {}
+
+
+async def _with_batches(
+    letters: DeadLetters, ids: Collection[str], group: str, until: float | None
+) -> AsyncIterator[DeadLetter]:
     """Yield the selected dead letters, plus the rest of each selected batch that has had an effect."""
     named = None
-    if ids:
-        named = {letter.execution async for letter in _selected(letters, ids, group)}
+    if ids or until is not None:
+        selected = _selected(letters, ids, group)
+        named = {each.execution async for each in selected if until is None or each.stored.time <= until}
     async for letter in _selected(letters, (), group):
         if named is None or letter.execution in named:
             yield letter
@@ -209,6 +220,7 @@ async def dead_letters(
     "becomes a dead letter again.",
     done="Dead letters sent to their groups again: {result}.",
     count=_count,
+    period=_period,
     json="replayed",
 )
 async def replay_dead_letters(
@@ -219,6 +231,7 @@ async def replay_dead_letters(
     group: _Group = "",
     all_: _All = False,
     restart: bool = False,
+    until: _Until = None,
     expect: Expect = 0,
 ) -> int:
     """Redeliver dead letters of TOPIC, each only to the group that gave up on it.
@@ -236,7 +249,7 @@ async def replay_dead_letters(
     """
     letters = await _to_resolve(runtime, name, ids, all_=all_)
     markers = set()
-    async for each in _with_batches(letters, ids, group):  # First, so that a refusal changes nothing.
+    async for each in _with_batches(letters, ids, group, until):  # First, so that a refusal changes nothing.
         await letters.check_replay(each, restart=restart)
         markers.add(each.marker)
     check_expected(expect, len(markers), "dead letter")
@@ -249,6 +262,7 @@ async def replay_dead_letters(
     consequence="The group will never handle these events. Their data is kept until its retention ends.",
     done="Dead letters dropped: {result}.",
     count=_count,
+    period=_period,
     json="dropped",
 )
 async def drop_dead_letters(
@@ -258,6 +272,7 @@ async def drop_dead_letters(
     *,
     group: _Group = "",
     all_: _All = False,
+    until: _Until = None,
     expect: Expect = 0,
 ) -> int:
     """Close dead letters of TOPIC without handling them. Their data is kept until its retention ends.
@@ -270,7 +285,7 @@ async def drop_dead_letters(
     letters = await _to_resolve(runtime, name, ids, all_=all_)
     groups = defaultdict[str, set[str]](set)
     markers = set()
-    async for each in _with_batches(letters, ids, group):
+    async for each in _with_batches(letters, ids, group, until):
         groups[each.id].add(each.group)
         markers.add(each.marker)
     for id_ in ids:
