@@ -13,6 +13,7 @@ import msgspec
 
 from coterie._core.codec.annotations import signature_of, unaliased
 from coterie._core.codec.descriptions import decodable, fields_of, parts
+from coterie._core.codec.digests import canonical_digest
 from coterie._core.codec.immutable import is_immutable
 from coterie._core.codec.local_times import offset_check
 from coterie._core.codec.losses import loss_check
@@ -29,7 +30,6 @@ from coterie._core.codec.values import (
     refuse_loss,
     type_name,
 )
-from coterie._core.codec.versions import canonical_digest
 from coterie._core.concurrency.synchronous.plain import is_plain
 from coterie._core.kernel.remote_methods import method_in
 from coterie.errors import InvalidArgument, InvalidConfiguration, NotFound, RemoteError

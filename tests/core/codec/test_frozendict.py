@@ -9,8 +9,8 @@ from pydantic import BaseModel
 from virtual import virtual
 
 from coterie import App, step
+from coterie._core.codec.digests import canonical_digest, fields_with_defaults
 from coterie._core.codec.values import codec_for
-from coterie._core.codec.versions import canonical_digest, fields_with_defaults
 from coterie._core.telemetry.logs import mask_secrets
 from coterie.errors import InvalidArgument
 from coterie.testing import Cluster

@@ -92,7 +92,7 @@ async def close_books_with(fault: tuple[str, float], at: int | None) -> int:
 @pytest.mark.parametrize("fault", [("killed", 0), ("lost", 0), ("late", 3), ("frozen", 3)], ids=str)
 def test_in_a_step_each_input_counts_once_whatever_happens_to_a_write(fault: tuple[str, float]) -> None:
     writes = simulate(lambda: close_books_with(fault, None))
-    assert writes >= 20
+    assert writes >= 15
     for at in range(1, writes + 1):
         simulate(lambda at=at: close_books_with(fault, at))
 

@@ -10,6 +10,7 @@ Read `values.py` first. It defines `Codec`, which ties most of the other modules
 
 from .defaults import with_explicit_defaults
 from .descriptions import Portable, decodable, fields_of, fingerprint, parts, portable_type
+from .digests import canonical, canonical_digest, fields_with_defaults, text_digest
 from .immutable import is_immutable
 from .losses import loss_check
 from .payloads import PLAIN_PAYLOADS, PayloadCodec, PayloadHook, UndecodablePayload
@@ -30,7 +31,7 @@ from .values import (
     result_codec,
     type_name,
 )
-from .versions import UnknownFields, canonical, canonical_digest, fields_with_defaults, text_digest
+from .versions import UnknownFields
 
 __all__ = [
     "ENCODER",

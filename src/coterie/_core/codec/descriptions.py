@@ -143,9 +143,14 @@ def portable_type(tp: object) -> Any:
 
 def is_model(cls: object) -> bool:
     """Return whether `cls` is a pydantic model."""
+    return isinstance(cls, type) and _is_model_class(cls)
+
+
+@functools.lru_cache(maxsize=1024)
+def _is_model_class(cls: type) -> bool:
     # Do not import pydantic: an application that has a model has already imported it.
     pydantic = sys.modules.get("pydantic")
-    return pydantic is not None and isinstance(cls, type) and issubclass(cls, pydantic.BaseModel)
+    return pydantic is not None and issubclass(cls, pydantic.BaseModel)
 
 
 def parts(info: object, *, in_models: bool = False) -> Iterator[Any]:

@@ -7,12 +7,12 @@ from uuid import UUID
 
 import msgspec
 
-_ATOMS = frozenset({type(None), bool, int, float, str, bytes, datetime, date, time, timedelta, Decimal, UUID})
+ATOMS = frozenset({type(None), bool, int, float, str, bytes, datetime, date, time, timedelta, Decimal, UUID})
 
 
 def is_immutable(value: object) -> bool:
     """Return whether a value is certainly immutable, including everything that it contains."""
-    if type(value) in _ATOMS or isinstance(value, enum.Enum):
+    if type(value) in ATOMS or isinstance(value, enum.Enum):
         return True
     if isinstance(value, (tuple, frozenset)):
         return not getattr(value, "__dict__", None) and all(map(is_immutable, value))

@@ -8,29 +8,31 @@ import dataclasses
 from collections import deque
 from collections.abc import Callable, Iterator
 from datetime import datetime
+from functools import lru_cache
 from itertools import zip_longest
 from typing import Any, TypeGuard
 
 import msgspec
 lazy from pydantic import BaseModel
 
+from .columns import PLAIN
 from .descriptions import UNSET_KEY, is_model
+from .immutable import ATOMS
 
 _ROOT_KEY = "__root__"
 """The key for the data of a model that is not dumped as a mapping, such as a `RootModel` of a list."""
 _SEQUENCES = (list, tuple, set, frozenset, deque)
+_CONTAINERS = (list, tuple, deque, dict, frozendict)
+"""The containers that `_walk` enters."""
 _decode_unset = msgspec.json.Decoder(dict[str, list[str]]).decode
 
 
 def dump_model(model: BaseModel, encode: Callable[[object], bytes]) -> object:
     """Return the data to encode for a model. Raise `TypeError` if a reader would build a different model."""
-    sent = list(_walk(model))
     unset = {}
-    for path, part in sent:
-        if _is_instance(part):
-            names = sorted(type(part).model_fields.keys() - part.model_fields_set)
-            if names:
-                unset[path] = names
+    for path, part in _models_in(model):
+        if names := type(part).__pydantic_fields__.keys() - part.__pydantic_fields_set__:
+            unset[path] = sorted(names)
     changed = None
     # A model may reject its own defaults as input, as with `name: str = None`. In that case, try again
     # without the unset fields.
@@ -44,7 +46,9 @@ def dump_model(model: BaseModel, encode: Callable[[object], bytes]) -> object:
             copy = load_model(type(model), msgspec.msgpack.decode(encoded))
         except ValueError:
             continue
-        pairs = zip_longest(sent, _walk(copy), fillvalue=("", ...))
+        if _is_exact_copy(model, copy):
+            return data
+        pairs = zip_longest(_walk(model), _walk(copy), fillvalue=("", ...))
         changed_paths = (
             sent_path or copy_path
             for (sent_path, sent_part), (copy_path, copy_part) in pairs
@@ -69,8 +73,8 @@ def load_model(cls: type[BaseModel], data: object) -> BaseModel:
     fields = dict(data)
     unset = _decode_unset(str(fields.pop(UNSET_KEY)))
     model = cls.model_validate(fields.get(_ROOT_KEY, fields), strict=False)
-    for path, part in _walk(model):
-        if path in unset and _is_instance(part):
+    for path, part in [("", model)] if unset.keys() == {""} else _models_in(model):
+        if path in unset:
             part.model_fields_set.difference_update(unset[path])
     return model
 
@@ -116,17 +120,73 @@ def _is_instance(value: object) -> TypeGuard[BaseModel]:
     return is_model(type(value))
 
 
-def _walk(value: object, path: str = "") -> Iterator[tuple[str, object]]:
+@lru_cache(maxsize=1024)
+def _reader_of_fields(cls: Any) -> Callable[[Any], dict[str, object]] | None:
+    """Return the function that gives all that a model or a dataclass holds. None for any other class."""
+    if is_model(cls):
+        return _held_by_model
+    if dataclasses.is_dataclass(cls):
+        names = [field.name for field in dataclasses.fields(cls)]
+        return lambda record: {name: getattr(record, name, None) for name in names}
+    return None
+
+
+def _held_by_model(model: BaseModel) -> dict[str, object]:
+    names, held = type(model).__pydantic_fields__, vars(model)
+    if list(held) != list(names):
+        held = {name: getattr(model, name, None) for name in names}
+    if model.__pydantic_extra__ or model.__pydantic_private__:
+        return held | (model.__pydantic_extra__ or {}) | (model.__pydantic_private__ or {})
+    return held
+
+
+def _models_in(value: Any, path: str = "") -> list[tuple[str, BaseModel]]:
+    """Return the models among what `_walk` yields, without visiting plain values."""
+    cls: Any = type(value)
+    found = []
+    if (read := _reader_of_fields(cls)) is not None:
+        if read is _held_by_model:
+            found.append((path, value))
+        for name, held in read(value).items():
+            if type(held) not in ATOMS:
+                found += _models_in(held, f"{path}.{name}")
+    elif isinstance(value, _CONTAINERS):
+        for index, held in enumerate(value.values() if isinstance(value, (dict, frozendict)) else value):
+            if type(held) not in ATOMS:
+                found += _models_in(held, f"{path}[{index}]")
+    return found
+
+
+def _is_exact_copy(sent: Any, copy: Any) -> bool:
+    """Return whether two values have the same classes and parts. If so, `_walk` need not compare them."""
+    if type(sent) is not type(copy):
+        return False
+    cls: Any = type(sent)
+    if (read := _reader_of_fields(cls)) is not None:
+        if read is _held_by_model and sent.__pydantic_fields_set__ != copy.__pydantic_fields_set__:
+            return False
+        sent, copy, cls = read(sent), read(copy), dict
+    if cls is dict:
+        if list(sent) != list(copy):
+            return False
+        sent, copy = sent.values(), copy.values()
+    elif cls is not list and cls is not tuple:
+        return not isinstance(sent, _CONTAINERS) and _same(sent, copy)
+    if len(sent) != len(copy):
+        return False
+    for one, other in zip(sent, copy):  # noqa: B905 - `strict` would double the time of this loop
+        if not (one == other if type(one) in PLAIN and type(other) in PLAIN else _is_exact_copy(one, other)):
+            return False
+    return True
+
+
+def _walk(value: Any, path: str = "") -> Iterator[tuple[str, object]]:
     """Yield each model and plain value in `value` with its path. For a dataclass, yield its class."""
-    if _is_instance(value):
-        yield path, value
-        fields = {name: getattr(value, name, None) for name in type(value).model_fields}
-        for name, held in (fields | (value.model_extra or {}) | (value.__pydantic_private__ or {})).items():
+    cls: Any = type(value)
+    if (read := _reader_of_fields(cls)) is not None:
+        yield path, value if read is _held_by_model else cls
+        for name, held in read(value).items():
             yield from _walk(held, f"{path}.{name}")
-    elif dataclasses.is_dataclass(value) and not isinstance(value, type):
-        yield path, type(value)
-        for field in dataclasses.fields(value):
-            yield from _walk(getattr(value, field.name, None), f"{path}.{field.name}")
     elif isinstance(value, (dict, frozendict)):
         for index, (key, held) in enumerate(value.items()):
             yield f"{path}[{index}]", key

@@ -8,17 +8,21 @@ steps to build (Crosby and Wallach, "Denial of Service via Algorithmic Complexit
 from collections import defaultdict
 from collections.abc import Callable
 from contextlib import suppress
-from functools import cached_property
+from functools import cached_property, lru_cache
+from itertools import compress
 from typing import Any
 from uuid import UUID
 
 import msgspec
 
-from .descriptions import decodable, hashed_types
-from .shapes import MAX_OWN_DEPTH, check_shape
+from .columns import flattened
+from .descriptions import decodable, hashed_types, is_model
+from .immutable import ATOMS
+from .shapes import MAX_OWN_DEPTH, check_shape, classes_in, reader_of
 
 _Container = list[object] | dict[object, object]
 
+_CONTAINERS = frozenset({list, dict})
 _MAX_DEPTH = 100
 _SCALAR_BYTES = bytes(each for each in range(256) if not (0x80 <= each <= 0x9F or 0xDC <= each <= 0xDF))
 """All byte values that do not start an array or a map in msgpack."""
@@ -84,12 +88,22 @@ def shallow(encode: Callable[[Any], bytes]) -> Callable[[Any], bytes]:
     """Wrap a msgpack encoder so that it raises `ValueError` for values too deeply nested for some readers."""
 
     def encode_shallow(value: object) -> bytes:
-        check_shape(value)
+        classes = classes_in(value, MAX_OWN_DEPTH - 1)
+        if classes is not None and all(map(_is_encoded_as_walked, classes)):
+            return encode(value)
+        if classes is None:
+            check_shape(value)
         data = encode(value)
         check_depth(data)
         return data
 
     return encode_shallow
+
+
+@lru_cache(maxsize=1024)
+def _is_encoded_as_walked(cls: type) -> bool:
+    """Return whether the encoding of an object has no other parts than `classes_in` has seen."""
+    return cls in ATOMS or (reader_of(cls) is not None and not is_model(cls))
 
 
 def check_depth(data: bytes) -> None:
@@ -109,12 +123,12 @@ def _untyped_msgpack(data: bytes) -> object:
 
 def _containers(value: object, max_depth: int) -> list[_Container]:
     """Return all lists and dicts in `value`, the outermost first."""
-    level = [value]
+    level: list[Any] = [value]
     found = list[_Container]()
     for _ in range(max_depth + 1):
-        inner = [each for each in level if isinstance(each, (list, dict))]
+        inner = list(compress(level, map(_CONTAINERS.__contains__, map(type, level))))
         if not inner:
             return found
         found += inner
-        level = [part for each in inner for part in (each.values() if isinstance(each, dict) else each)]
+        level = list(flattened([each.values() if type(each) is dict else each for each in inner]))
     raise msgspec.DecodeError(f"the value is nested too deeply; the limit is {max_depth} levels")

@@ -2,43 +2,49 @@
 
 import dataclasses
 from collections import deque
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Iterable
 from functools import lru_cache
+from itertools import islice
 from typing import Any
 
 import msgspec
 
+from .columns import PLAIN, Column, by_class, field_columns, flattened, values_in
 from .descriptions import is_model
 
 MAX_OWN_DEPTH = 200
 """The depth limit for values that the application sends or stores, which may wrap a value from outside."""
 _MAX_COPIES = 64 * 1024 * 1024
 """Each item takes a byte at least, so no value may have more copies of items than this."""
-_SCALARS = frozenset({str, int, float, bool, bytes, type(None)})
-_QUICK_OBJECTS = 100_000
-"""Until this many objects have been seen, it is cheaper to walk shared ones again than to count them."""
-_QUICK_ITEMS = 2_000_000
+_QUICK_ITEMS = 1_000_000
+"""Until this many parts have been seen, it is cheaper to walk shared ones again than to count them."""
 
 
 def check_shape(value: object, max_depth: int = MAX_OWN_DEPTH) -> None:
     """Raise `ValueError` if a value is nested too deeply, or if its shared parts are too large as copies."""
-    if type(value) not in _SCALARS and not _is_plainly_bounded(value, max_depth):
+    if classes_in(value, max_depth) is None:
         _check_with_sharing(value, max_depth)
 
 
-def _is_plainly_bounded(value: object, max_depth: int) -> bool:
-    pending = [(value, 0)]
-    objects = items = 0
-    while pending:
-        each, depth = pending.pop()
-        parts = _parts_of(each)
-        objects += 1
-        items += len(parts)
-        if depth > max_depth or objects > _QUICK_OBJECTS or items > _QUICK_ITEMS:
-            return False
-        if not _SCALARS.issuperset(map(type, parts)):
-            pending += [(part, depth + 1) for part in parts if type(part) not in _SCALARS]
-    return True
+def classes_in(value: object, max_depth: int) -> set[type] | None:
+    """Return the classes in a value that are not `PLAIN`, or None if it is too deep or too large for that."""
+    found = set[type]()
+    level: Column = (value,)
+    room = _QUICK_ITEMS
+    for _ in range(max_depth + 2):
+        below: list[object] = []
+        groups = list(by_class(level))
+        if not groups:
+            return found
+        for cls, _, objects in groups:
+            found.add(cls)
+            if (read := reader_of(cls)) is not None:
+                below += islice(read(objects), room - len(below))
+        room -= len(below)
+        if not room:
+            return None
+        level = below
+    return None
 
 
 def _check_with_sharing(value: object, max_depth: int) -> None:
@@ -51,7 +57,7 @@ def _check_with_sharing(value: object, max_depth: int) -> None:
         for key, (each, times) in level.items():
             if key not in known:
                 parts = _parts_of(each)
-                known[key] = each, len(parts), [part for part in parts if type(part) not in _SCALARS]
+                known[key] = each, len(parts), [part for part in parts if type(part) not in PLAIN]
                 copies -= len(parts)
             _, size, inner = known[key]
             copies += size * times
@@ -68,24 +74,25 @@ def _check_with_sharing(value: object, max_depth: int) -> None:
     raise ValueError(f"the value contains itself, or is nested too deeply; the limit is {max_depth} levels")
 
 
-def _parts_of(value: Any) -> Collection[object]:
+def _parts_of(value: Any) -> list[object]:
     cls: type = type(value)
-    return _reader_of(cls)(value)
+    read = reader_of(cls)
+    return [] if read is None else list(read((value,)))
 
 
 @lru_cache(maxsize=1024)
-def _reader_of(cls: type) -> Callable[[Any], Collection[object]]:
-    """Return the function that gives the parts of an object of this class."""
+def reader_of(cls: type) -> Callable[[Column], Iterable[object]] | None:
+    """Return the function that gives the parts of some objects of this class, or None if they have none."""
     if issubclass(cls, (dict, frozendict)):
-        return lambda mapping: mapping.values()
+        return values_in
     if issubclass(cls, (list, tuple, set, frozenset, deque)):
-        return lambda items: items
+        return flattened
     if issubclass(cls, msgspec.Struct):
-        return msgspec.structs.astuple
+        return lambda structs: flattened(map(msgspec.structs.astuple, structs))
     if dataclasses.is_dataclass(cls):
         names = [each.name for each in dataclasses.fields(cls)]
-        return lambda fields: [getattr(fields, name, None) for name in names]
+        return lambda records: flattened(field_columns(records, names))
     if is_model(cls):
         names = [name for name, each in getattr(cls, "model_fields", {}).items() if not each.exclude]
-        return lambda model: [*map(vars(model).get, names)]
-    return lambda _: ()
+        return lambda models: flattened(map(vars(each).get, names) for each in models)
+    return None

@@ -1,24 +1,18 @@
-"""Lets two versions of an application share values when the later one has added fields with defaults."""
+"""Keeps the fields that a later version of an application has added, when an earlier one rewrites a value."""
 
-import dataclasses
-import hashlib
-import inspect
 from bisect import bisect_left
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Sequence
-from contextvars import ContextVar
-from functools import lru_cache, partial
+from collections.abc import Sequence
+from functools import partial
 from itertools import takewhile
-from types import EllipsisType, FunctionType
-from typing import Any, get_origin
+from types import EllipsisType
+from typing import Any
 
 import msgspec
 
-from .defaults import PLAIN, field_values
-from .descriptions import UNSET_KEY, is_model, parts
-from .foreign import scalar_type, to_scalar
-from .unknown import Find, field_finder, field_place
-from .values import ENCODER, UNENCODABLE, UNREADABLE, Codec, encode_hook
+from .descriptions import UNSET_KEY, parts
+from .unknown import Find, field_finder
+from .values import UNENCODABLE, UNREADABLE, Codec, encode_hook
 
 _NEAR = 8
 """How many neighbouring list elements are searched for the previous state of a changed element."""
@@ -27,14 +21,6 @@ _MAX_TRACKED_KEYS = 10_000
 _decode = msgspec.msgpack.Decoder().decode
 _encode = msgspec.msgpack.Encoder().encode
 _canonical = msgspec.msgpack.Encoder(enc_hook=encode_hook, order="deterministic").encode
-
-DIGEST_CHOOSER: ContextVar[Callable[[object, Callable[[object], bytes]], bytes] | None] = ContextVar(
-    "coterie_digest_chooser", default=None
-)
-"""Lets code replay a journal in which an earlier release digested some values differently.
-
-The function gets a value as dicts and lists, and a function that digests such data. It returns the digest.
-"""
 
 
 class UnknownFields:
@@ -183,146 +169,3 @@ def _covers(old: object, known: object) -> bool:
     if isinstance(old, list) and isinstance(known, list):
         return len(old) >= len(known) and all(map(_covers, old, known, strict=False))
     return bool(old == known)
-
-
-def canonical(value: object) -> bytes:
-    """Return an encoding that is the same for equal values, even in versions with additional fields.
-
-    Fields that equal their default are omitted.
-    """
-    return _canonical(_without_defaults(value))
-
-
-def canonical_digest(value: object, size: int = 8) -> bytes:
-    """Return a `size`-byte digest of `canonical(value)`."""
-    data = _without_defaults(value)
-    choose = DIGEST_CHOOSER.get()
-    if choose is None:
-        return _digest(data, size)
-    return choose(data, partial(_digest, size=size))
-
-
-def _digest(data: object, size: int) -> bytes:
-    return hashlib.blake2b(_canonical(data), digest_size=size).digest()
-
-
-def text_digest(text: str) -> str:
-    """Return 32 hexadecimal digits that stand for `text` in a stored key."""
-    return hashlib.blake2b(text.encode(), digest_size=16).hexdigest()
-
-
-def _without_defaults(value: Any) -> object:
-    """Return encodable data without the fields that equal their default, which other versions may lack."""
-    if type(value) in PLAIN:
-        return value
-    if type(value) is tuple:
-        return [held if type(held) in PLAIN else _without_defaults(held) for held in value]
-    if (
-        is_model(type(value))
-        and value.__pydantic_root_model__
-        and not isinstance(value.root, (dict, frozendict))
-    ):
-        return _without_defaults(value.root)
-    if is_model(type(value)):
-        dump = partial(value.model_dump, by_alias=True, round_trip=True)
-        varying = {name for name, field in type(value).model_fields.items() if _varies(field.default_factory)}
-        return _without_defaults(dump(exclude_defaults=True) | (dump(include=varying) if varying else {}))
-    if (
-        isinstance(value, msgspec.Struct)
-        or dataclasses.is_dataclass(value)
-        or (isinstance(value, tuple) and hasattr(value, "_fields"))
-    ):
-        cls: Any = type(value)
-        info = _described(cls)
-        tag = getattr(info, "tag", None)
-        given = list(zip(info.fields, field_values(value, (each.name for each in info.fields)), strict=True))
-        if getattr(info, "array_like", False) or isinstance(value, tuple):
-            while given and _is_fixed_default(*given[-1]):
-                given.pop()
-            return [*([] if tag is None else [tag]), *(_without_defaults(held) for _, held in given)]
-        shown = {} if tag is None else {info.tag_field: tag}
-        further = {
-            each.encode_name: _without_defaults(held)
-            for each, held in given
-            if not _is_fixed_default(each, held)
-        }
-        return shown | further
-    if isinstance(value, (dict, frozendict)):
-        if all(type(key) is str for key in value):
-            return {key: _without_defaults(held) for key, held in value.items()}
-        keys = sorted(value, key=canonical)  # The encoder sorts only string keys.
-        return msgspec.Raw(ENCODER.encode({key: msgspec.Raw(canonical(value[key])) for key in keys}))
-    if isinstance(value, (list, tuple)):
-        return [_without_defaults(held) for held in value]
-    if isinstance(value, (set, frozenset)):
-        return sorted(map(_without_defaults, value), key=_canonical)
-    return value
-
-
-def _record_defaults(value: Any, names: dict[str, bool]) -> None:
-    """Record in `names`, for each field name in `value`, whether the field has always had its default."""
-    inside: Iterable[object] = ()
-    found: list[tuple[str, bool]] = []
-    if is_model(type(value)) and value.__pydantic_root_model__:
-        inside = [value.root]
-    elif is_model(type(value)):
-        given = value.model_dump(by_alias=True, exclude_defaults=True)
-        found = [(name, name not in given) for name in value.model_dump(by_alias=True)]
-        inside = [held for _, held in value]
-    elif isinstance(value, msgspec.Struct) or dataclasses.is_dataclass(value):
-        cls: Any = type(value)
-        info = _described(cls)
-        inside = field_values(value, (field.name for field in info.fields))
-        defaults = list(map(_is_default, info.fields, inside, strict=False))
-        if getattr(info, "array_like", False):
-            first = 0 if info.tag is None else 1
-            found = [(field_place(first + at), all(defaults[at:])) for at in range(len(defaults))]
-        else:
-            found = [(field.encode_name, same) for field, same in zip(info.fields, defaults, strict=True)]
-    elif isinstance(value, (dict, frozendict)):
-        inside = value.values()
-    elif isinstance(value, (list, tuple, set, frozenset)):
-        inside = value
-    for name, default in found:
-        names[name] = names.get(name, True) and default
-    for held in inside:
-        if type(held) not in PLAIN:
-            _record_defaults(held, names)
-
-
-@lru_cache(maxsize=1024)
-def _varies(factory: object) -> bool:
-    """Return whether a default factory may return a different value each time, as `date.today` does."""
-    # A function is assumed not to vary if it uses only constants and classes.
-    if isinstance(factory, FunctionType):
-        used = inspect.getclosurevars(factory)
-        values = (*used.nonlocals.values(), *used.globals.values(), *used.builtins.values())
-        return bool(used.unbound) or not all(isinstance(each, type) for each in values)
-    return callable(factory) and not isinstance(get_origin(factory) or factory, type)
-
-
-def _is_fixed_default(field: msgspec.inspect.Field, held: object) -> bool:
-    return not _varies(field.default_factory) and _is_default(field, held)
-
-
-def _is_default(field: msgspec.inspect.Field, held: object) -> bool:
-    factory: Any = field.default_factory
-    default = field.default if factory is msgspec.NODEFAULT else factory()
-    if type(held) is not type(default) and scalar_type(type(held)):
-        held = to_scalar(held)  # The reader gets the same value for `numpy.int64(0)` as for 0.
-    return type(held) is type(default) and bool(held == default)
-
-
-@lru_cache(maxsize=1024)
-def _described(cls: type) -> Any:
-    return msgspec.inspect.type_info(cls)
-
-
-def fields_with_defaults(value: object) -> list[str]:
-    """Return the names of the fields that equal their default in every object inside `value`.
-
-    A version of the application that lacks such a field may safely ignore it.
-    """
-    names: dict[str, bool] = {}
-    _record_defaults(value, names)
-    return sorted(name for name, default in names.items() if default and "," not in name)

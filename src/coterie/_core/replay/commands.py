@@ -2,7 +2,6 @@
 
 import sys
 from collections.abc import Callable, Coroutine
-from copy import deepcopy
 from typing import Any, Protocol
 
 import msgspec
@@ -13,6 +12,7 @@ from ..effects import SelfRecording
 from ..effects.retry import Retry
 from ..errors import InvalidArgument, Outcome
 from ..runs.causes import Cause
+from .snapshots import Snapshot
 
 type Coro[R] = Coroutine[Any, Any, R]
 """A coroutine. Type checkers report a coroutine that is never awaited, but not an `Awaitable`."""
@@ -26,12 +26,43 @@ class Arguments(msgspec.Struct, frozen=True):
     clients: tuple[object, ...] = ()
     """The arguments bound by a `partial` that are not plain values. They cannot be copied or encoded."""
 
-    def isolated(self) -> Arguments:
-        """Return a deep copy. A replay skips the step, so the body must not see changes that a step makes."""
+    def preserved(self) -> StepArguments:
+        """Return the arguments as they are now, whatever happens to them later."""
         if all(map(is_immutable, (*self.positional, *self.keywords.values()))):
             return self
-        shared = {id(each): each for each in self.clients}
-        return Arguments(*deepcopy((self.positional, self.keywords), shared), self.clients)
+        snapshot, clients = Snapshot((self.positional, self.keywords), self.clients), self.clients
+        return PreservedArguments(lambda: Arguments(*snapshot.copy(), clients))
+
+    def isolated(self) -> Arguments:
+        """Return a deep copy. A replay skips the step, so the body must not see changes that a step makes."""
+        preserved = self.preserved()
+        return self if preserved is self else preserved.isolated()
+
+    def read(self) -> Arguments:
+        """Return the arguments for code that does not change them."""
+        return self
+
+
+class PreservedArguments:
+    """Arguments that `restore` builds anew from bytes. `unused` is a result of that which nobody else has."""
+
+    __slots__ = ("_restore", "_unused")
+
+    def __init__(self, restore: Callable[[], Arguments], unused: Arguments | None = None) -> None:
+        self._restore = restore
+        self._unused = unused
+
+    def isolated(self) -> Arguments:
+        """See `Arguments.isolated`."""
+        unused, self._unused = self._unused, None
+        return unused or self._restore()
+
+    def read(self) -> Arguments:
+        """See `Arguments.read`."""
+        return self._unused or self._restore()
+
+
+type StepArguments = Arguments | PreservedArguments
 
 
 class ResultCodec(Protocol):
@@ -50,12 +81,12 @@ class StepCall(msgspec.Struct, kw_only=True, eq=False):
     """The step's key in the journal, assigned when the body awaits the step. See `Positions`."""
     name: str
     function: Callable[..., object]
-    arguments: Arguments
+    arguments: StepArguments
     digests: tuple[bytes, ...]
     """Digests of the step's name, key and arguments. A replay must match the first or the last digest."""
     result: ResultCodec
     undo: Callable[..., object] | None = None
-    undo_arguments: Arguments
+    undo_arguments: StepArguments
     retry: Retry | None
     timeout_s: float | None
     pivot: bool = False

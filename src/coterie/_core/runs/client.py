@@ -191,8 +191,10 @@ class Runs:
             return None
         return decode_run(value, self.payload_hook)
 
-    def write_in(self, draft: Draft, before: RunRecord | None, after: RunRecord) -> None:
-        """Create a record, or replace one that `draft` has read, and update the run's index entries."""
+    def write_in(
+        self, draft: Draft, before: RunRecord | None, after: RunRecord, *, is_urgent: bool = False
+    ) -> None:
+        """Create a record, or replace one that `draft` has read. `is_urgent` applies to its hint."""
         if before is None:
             draft.reads.setdefault(self.keys.record(after.path), None)
         change = self.storage.change(before, ABSENT, after)
@@ -202,7 +204,7 @@ class Runs:
             draft.delete(index)
         if self.worker is not None and (before is None or before.has_ended):
             draft.callbacks.append(partial(self.worker.count_start, after))
-        draft.callbacks.append(partial(self.hints.announce, after))
+        draft.callbacks.append(partial(self.hints.announce, after, is_urgent=is_urgent))
 
     async def commit(self, draft: Draft, step: Step, result: bytes = b"") -> int | None:
         """Commit a draft and return the revision, or None if the draft must be rebuilt and retried."""

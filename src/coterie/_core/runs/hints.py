@@ -36,10 +36,13 @@ class RunHints:
         self._clock = runtime.bindings[ClusterClock]
         self._membership = runtime.block(MembershipBlock)
 
-    def announce(self, run: RunRecord) -> None:
+    def announce(self, run: RunRecord, *, is_urgent: bool = False) -> None:
         """Notify a node of a run that is queued, or that has a timer which is due before the next poll."""
         if run.status is Status.QUEUED:
-            self._offer_run(run)
+            if is_urgent and self.worker is None and isinstance(self._storage, TableStorage):
+                self._storage.table.send_hint(self._runtime.app.name, is_urgent=True)
+            else:
+                self._offer_run(run)
         next_timer = min(run.wait.wake_at or math.inf, run.times_out_at or math.inf)
         if next_timer != math.inf and next_timer - self._clock.time() < POLL_S:
             self._wake_timekeeper()

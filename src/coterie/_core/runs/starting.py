@@ -17,6 +17,7 @@ from ..effects import PLAIN, Step
 from ..errors import Conflict, KeyReused
 from ..maps.draft import Draft
 from ..ports.context import context_of, principal_in
+from ..ports.store import Put
 from ..storage.contention import Attempts
 from ..telemetry.logs import request_id
 from . import transitions
@@ -105,7 +106,7 @@ async def start_run(runs: Runs, start: Start, step: Step = PLAIN) -> str:
             return run.id
     async for conflicts in Attempts(runs.entropy):
         draft = Draft(runs.store)
-        if start.is_simple and not conflicts:
+        if not conflicts and (start.is_simple or start.is_unique):
             # Most ids are new, so skip the read. If the id exists, the commit fails and is retried.
             draft.reads[runs.keys.record(start.path)] = None
         run = await _draft_start_when_free(runs, draft, start)
@@ -159,10 +160,14 @@ async def _draft_deduplicated(runs: Runs, draft: Draft, start: Start, *, may_cla
             _check_same_parent(existing, start)
             return existing
         _draft_removal(runs, draft, existing)
-    run = await _new_run(runs, start)
+    parts: list[Put] = []
+    # Only a start that may claim has a commit of its own, which has room for a large part.
+    run = await _new_run(runs, start, parts if may_claim else None)
     if may_claim and runs.worker is not None:
         run = runs.worker.claim_new(run)
-    runs.write_in(draft, existing, run)
+    runs.write_in(draft, existing, run, is_urgent=start.awaited and may_claim and not runs.waiters)
+    for part in parts:
+        draft.put(part.key, part.value)
     return run
 
 
@@ -235,20 +240,22 @@ async def _postponable_run(runs: Runs, draft: Draft, start: Start) -> RunRecord 
     return run
 
 
-async def _new_run(runs: Runs, start: Start) -> RunRecord:
+async def _new_run(runs: Runs, start: Start, shared: list[Put] | None = None) -> RunRecord:
     """Return the record of a run that is started now, and is not debounced."""
     now = await runs.clock.now()
     delay_from = now
     if start.options.after_s:
         delay_from = await runs.clock.after(0)  # The latest time that it can be, so no delay is cut short.
-    return await _create(runs, start, start.id, now, start.options.begins_at(delay_from))
+    return await _create(runs, start, start.id, now, start.options.begins_at(delay_from), shared=shared)
 
 
-async def _create(runs: Runs, start: Start, id_: str, now: float, begins_at: float) -> RunRecord:
+async def _create(
+    runs: Runs, start: Start, id_: str, now: float, begins_at: float, *, shared: list[Put] | None = None
+) -> RunRecord:
     options = start.options
     arguments = start.arguments
     if runs.payload_hook.is_active or len(arguments) > INLINE_BYTES:
-        arguments = await runs.payloads(path_of(start.workflow.name, id_)).keep(arguments)
+        arguments = await runs.payloads(path_of(start.workflow.name, id_)).keep(arguments, shared=shared)
     lenders: Mapping[str, str] = {}
     if start.awaited and runs.worker is not None:
         lenders = runs.worker.lenders()

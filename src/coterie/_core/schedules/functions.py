@@ -6,7 +6,7 @@ from typing import cast
 from ..effects import Failed
 from ..effects.retry import Retry
 from ..locks.lease import Lease
-from ..replay.commands import Arguments, StepCall
+from ..replay.commands import Arguments
 from ..runs.queues import TICKS
 from ..storage.names import quoted
 from ..tasks.running_step import RunningStep, StepKind
@@ -66,8 +66,9 @@ class TickTask(TaskDefinition[[float], None], StepKind):
         self._schedule = name
         self._call = function
 
-    def step_of(self, arguments: bytes) -> StepCall:
-        return self.as_step(cast("Callable[..., object]", self), Arguments((), self._decode(arguments)))
+    @property
+    def _function_of_step(self) -> Callable[..., object]:
+        return cast("Callable[..., object]", self)
 
     def _parks(self, failed: Failed, *, has_effects: bool) -> bool:
         return has_effects and self.crashed == "again"

@@ -1,6 +1,6 @@
 """Batches: the inputs of one `Task.map` call, and their outcomes.
 
-A batch consists of one record and a run for each chunk. It has no coordinator. Each chunk is started in the
+A batch consists of one record and a run for each chunk. It has no coordinator. Chunks are started in the
 same commit that updates the record, which counts the chunks and holds a hash chain of their digests. So a
 caller that maps the same inputs again, or concurrently, starts only the chunks that are missing.
 """
@@ -27,12 +27,14 @@ from ..ports.context import Principal, current
 from ..replay.commands import digest
 from ..runs import control
 from ..runs.client import Runs
+from ..runs.encoding import decode_run
 from ..runs.history import with_result_loaded
-from ..runs.options import RunOptions
+from ..runs.options import MAX_ATTRIBUTES, RunOptions
 from ..runs.payloads import INLINE_BYTES
 from ..runs.starting import Start, draft_start
-from ..runs.state import Chunk, RunRecord, checked_id, encode, path_of
+from ..runs.state import Chunk, RunRecord, Status, checked_id, encode, path_of
 from ..runs.watching import in_time, wait_until_settled
+from ..storage.commits import size_of
 from ..storage.contention import Attempts
 from .chunks import Chunks, Outcomes
 from .handle import in_several_commits, read_result
@@ -46,6 +48,11 @@ _DEFAULT_CHUNKS = 200
 There are enough for a slow node to take fewer than the others, and few enough that their commits are
 negligible.
 """
+_MAX_TOGETHER = 25
+"""How many chunks are started in one commit, or read at the same time."""
+_MAX_TOGETHER_BYTES = 128 * 1024
+_MAX_KEYS_PER_CHUNK = 8 + MAX_ATTRIBUTES
+"""The room in a commit for a chunk's record and its index entries, and for the record of the batch."""
 _MAX_CONCURRENT_CANCELS = 20
 _MAX_ID = 100
 
@@ -114,6 +121,9 @@ class Batch[R](Synchronous):
     def _chunk_id(self, number: int) -> str:
         return f"{self.id}~{number}"
 
+    def _chunk_path(self, number: int) -> str:
+        return path_of(self._task.name, self._chunk_id(number))
+
     async def _record(self) -> BatchRecord:
         runs = self._task.runs()
         entry = await runs.store.get(self._key(runs))
@@ -156,6 +166,7 @@ class Batch[R](Synchronous):
         runs = self._task.runs()
         record = await self._record()
         first = 0
+        ended: dict[str, RunRecord] = {}
         for number in itertools.count():
             if record.links <= number:
                 late = (
@@ -165,10 +176,10 @@ class Batch[R](Synchronous):
                 record = await in_time(self._wait_for_more(number), late)
             if number == record.chunks:
                 return
-            path = path_of(self._task.name, self._chunk_id(number))
-            run = await runs.read(path)
-            if not run.is_settled:
-                run = await wait_until_settled(runs, path)
+            path = self._chunk_path(number)
+            if path not in ended:
+                ended = await self._ended_chunks(runs, range(number, record.chunks)[:_MAX_TOGETHER])
+            run = ended.pop(path, None) or await wait_until_settled(runs, path)
             outcomes = await self._outcomes_of(runs, run)
             for at, cause in sorted(outcomes.failures.items()):
                 error = runs.error_of(cause)
@@ -178,6 +189,13 @@ class Batch[R](Synchronous):
                 outcomes.results.insert(at, error)
             first += len(outcomes.results)
             yield outcomes.results
+
+    async def _ended_chunks(self, runs: Runs, numbers: range) -> dict[str, RunRecord]:
+        """Read some chunks at once. Return those that have succeeded, since any other may be retried."""
+        keys = [runs.keys.record(self._chunk_path(number)) for number in numbers]
+        entries = await asyncio.gather(*map(runs.store.get, keys))
+        chunks = [decode_run(entry.value, runs.payload_hook) for entry in entries if entry is not None]
+        return {run.path: run for run in chunks if run.status is Status.DONE}
 
     async def _outcomes_of(self, runs: Runs, run: RunRecord) -> Outcomes[Any]:
         if run.has_ended and run.outcome.cause is not None and run.request.chunk is not None:
@@ -213,7 +231,7 @@ class Batch[R](Synchronous):
 
         async def cancel(number: int) -> None:
             with suppress(NotFound):
-                await control.cancel(runs, path_of(self._task.name, self._chunk_id(number)))
+                await control.cancel(runs, self._chunk_path(number))
 
         # Last first, or nodes would begin the next chunks meanwhile.
         numbers = reversed(range(record.chunks))
@@ -249,6 +267,8 @@ class Batch[R](Synchronous):
         mine = BatchRecord(created=await runs.clock.now(), size=size, principal=current().principal)
         key = queue_key or (self.id if task.queue and task.queue._needs_keys else "")
         options = RunOptions(queue=task.queue, key=key, expires=task.expires)
+        # A generator may be slow, so its chunks do not wait for each other.
+        unsent = _Links(mine, most=_MAX_TOGETHER if isinstance(inputs, Sized) else 1)
         for arguments in _split_into_chunks(inputs, codec, size):
             given = _validated_inputs(chunks, arguments, mine.inputs)
             if authorizes_each_input:
@@ -257,46 +277,86 @@ class Batch[R](Synchronous):
             id_ = self._chunk_id(mine.chunks)
             chunk_digest = digest(f"the task {task.name}", given)
             chunk = Chunk(self._path, mine.inputs, len(given))
-            before = mine
             start = Start(chunks, id_, arguments, chunk_digest, options, awaited=True, chunk=chunk)
-            start = with_context(task.presence, start)
             mine = _with_link(mine, chunk_digest, chunks=mine.chunks + 1, inputs=mine.inputs + len(given))
-            if stored is None or stored.links <= mine.links:
-                stored = await self._extend(runs, before, mine, start)
+            unsent.add(mine, with_context(task.presence, start))
+            if stored is not None and stored.links > mine.links:
+                unsent.take()
+            elif unsent.is_full:
+                stored = await self._extend(runs, *unsent.take())
             await asyncio.sleep(0)
         if authorizes_each_input and not mine.inputs:
             authorize()
-        await self._extend(runs, mine, _with_link(mine, b"", is_whole=True), None)
+        unsent.records.append(_with_link(mine, b"", is_whole=True))
+        await self._extend(runs, *unsent.take())
 
-    async def _extend(
-        self, runs: Runs, before: BatchRecord, after: BatchRecord, start: Start | None
+    async def _extend(self, runs: Runs, records: list[BatchRecord], starts: list[Start]) -> BatchRecord:
+        """Take the stored record from the first of `records` to the last, and return the stored record."""
+        while True:
+            stored = await self._extend_by_a_commit(runs, records, starts)
+            if stored.links >= records[-1].links:
+                return stored
+
+    async def _extend_by_a_commit(
+        self, runs: Runs, records: list[BatchRecord], starts: list[Start]
     ) -> BatchRecord:
-        """Add a link to the stored record, unless it already has that link. Return the stored record."""
         key = self._key(runs)
-        async for _ in Attempts(runs.entropy):
+        first = records[0]
+        async for conflicts in Attempts(runs.entropy):
             draft = Draft(runs.store)
-            if (value := await draft.read(key)) or before.links:
+            last = records[-1]
+            stored = first
+            present = 0
+            if (value := await draft.read(key)) or first.links:
                 stored = self._accessible(runs, value)
                 # Any difference in the inputs will show up in a later link.
-                if stored.links > after.links and start is not None:
+                if stored.links > last.links and not last.is_whole:
                     return stored
-                expected = after if stored.links == after.links else before
-                if stored.links != expected.links or stored.digest != expected.digest:
+                present = stored.links - first.links
+                if not 0 <= present < len(records) or stored.digest != records[present].digest:
                     raise KeyReused(
                         f"the batch {self._path} was started with other inputs",
                         hint="pass the same inputs in the same order, or use a new id",
                     )
-                if expected is after:
+                if stored.links == last.links:
                     return stored
                 if stored.is_cancelled:
                     raise Cancelled(f"the batch {self._path} was cancelled", hint="use a new id")
-                after = replace(after, created=stored.created, principal=stored.principal)
-            if start is not None:
+            for number, start in enumerate(starts[present:], present):
+                if size_of(draft.as_commit()) + _MAX_KEYS_PER_CHUNK > runs.store.guarantees.max_commit_keys:
+                    last = records[number]
+                    break
+                if not conflicts:  # The chunk is almost certainly new. If not, the commit fails.
+                    draft.reads[runs.keys.record(start.path)] = None
                 await draft_start(runs, draft, start)
+            after = replace(last, created=stored.created, principal=stored.principal)
             await draft.retain(key, encode(after), runs.retention)
             if await runs.commit(draft, PLAIN) is not None:
                 return after
         raise Conflict(f"cannot add to the batch {self._path}: too many concurrent changes")
+
+
+class _Links:
+    """The chunks that will be started in one commit, and the batch's record before and after each."""
+
+    def __init__(self, before: BatchRecord, *, most: int) -> None:
+        self.records = [before]
+        self.starts: list[Start] = []
+        self._most = most
+
+    @property
+    def is_full(self) -> bool:
+        size = sum(len(start.arguments) for start in self.starts)
+        return len(self.starts) >= self._most or size >= _MAX_TOGETHER_BYTES
+
+    def add(self, after: BatchRecord, start: Start) -> None:
+        self.records.append(after)
+        self.starts.append(start)
+
+    def take(self) -> tuple[list[BatchRecord], list[Start]]:
+        taken = self.records, self.starts
+        self.records, self.starts = self.records[-1:], []
+        return taken
 
 
 async def progress_of(runs: Runs, path: str, record: BatchRecord) -> Progress:

@@ -48,6 +48,11 @@ class Outcomes[R](msgspec.Struct):
     failures: dict[int, Cause]
     """The errors, by the input's index in the chunk."""
 
+    @property
+    def count(self) -> int:
+        """How many inputs have an outcome, which is also the index of the next."""
+        return len(self.results) + len(self.failures)
+
 
 class _Task(Protocol):
     base: str
@@ -84,6 +89,7 @@ class Chunks(WorkflowDefinition[..., Outcomes[Any]]):
         self._task, self._parameter = task, parameter
         retry = task.retry or Retry()
         self._retry = msgspec.structs.replace(retry, attempts=retry.attempts or _ATTEMPTS)
+        self.shares_commits: bool = self._retry.attempts != 1 and task.job is None
         self._read_slice = codec_for(tuple[list[result], bool]).decode
 
     def failed_inputs(self, value: Outcomes[Any]) -> int:
@@ -95,7 +101,8 @@ class Chunks(WorkflowDefinition[..., Outcomes[Any]]):
         size = 0
         in_slices = task.job is not None
         raised: _Raised = {}
-        while (at := len(done.results) + len(done.failures)) < len(inputs):
+        one = partial(self._call, done, raised)
+        while (at := done.count) < len(inputs):
             if size > _MAX_BYTES:
                 done.failures[at] = Cause.of(task.errors.to_failure(_no_room(task.base)))
             elif in_slices:
@@ -104,7 +111,6 @@ class Chunks(WorkflowDefinition[..., Outcomes[Any]]):
                 done.results += results
                 size += len(encoded)
             else:
-                one = partial(self._call, at, raised)
                 given = Arguments((), {self._parameter: inputs[at]})
                 try:
                     done.results.append(await self._step(f"input {at}", one, given, retry=self._retry))
@@ -156,10 +162,11 @@ class Chunks(WorkflowDefinition[..., Outcomes[Any]]):
             raised[first + len(results)] = error
         return ENCODER.encode((results, error is None))
 
-    async def _call(self, at: int, raised: _Raised, /, **arguments: object) -> object:
+    async def _call(self, done: Outcomes[Any], raised: _Raised, /, **arguments: object) -> object:
+        at = done.count
         if at in raised:
             raise raised.pop(at)
-        result = await self._task.call(arguments, f"{_key()}-{at}")
+        result = await self._task.call(arguments, "" if self._task.job is None else f"{_key()}-{at}")
         try:
             encode_result(self._task.result, result)  # Otherwise the step would park the whole chunk.
         except (*UNENCODABLE, InvalidArgument) as error:

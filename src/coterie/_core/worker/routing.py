@@ -1,6 +1,7 @@
 """Decides whether this node has the code for a run, and sets aside the runs for which no node has."""
 
 import logging
+from typing import Any, NamedTuple
 
 from ..replay.definition import Definitions
 from ..runs import transitions
@@ -11,6 +12,13 @@ from ..runs.state import RunRecord, StoredRun
 from .capacity import Capacity
 
 _log = logging.getLogger("coterie.workflows")
+
+
+class CheckedArguments(NamedTuple):
+    """What the check of a run has read, so that its execution need not read that again."""
+
+    encoded: bytes
+    decoded: dict[str, Any]
 
 
 class Router:
@@ -48,11 +56,15 @@ class Router:
 
     async def has_code_for(self, run: RunRecord) -> bool:
         """Return whether this version of the application knows a run's workflow, arguments and patches."""
+        return await self.checked_arguments(run) is not None
+
+    async def checked_arguments(self, run: RunRecord) -> CheckedArguments | None:
+        """Return the arguments of a run, or None unless this node `has_code_for` it."""
         if run.workflow not in self._definitions:
-            return False
+            return None
         arguments = await self._runs.payloads(run.path).read(run.request.arguments)
         try:
-            self._definitions[run.workflow].of(run).check(arguments, run.request.patches)
+            decoded = self._definitions[run.workflow].of(run).check(arguments, run.request.patches)
         except Exception as error:  # noqa: BLE001 - a validator that fails must not hold up other runs
             if not run.wait.is_unroutable and self._last_warnings.get(run.workflow) != str(error):
                 self._last_warnings[run.workflow] = str(error)
@@ -62,5 +74,5 @@ class Router:
                     run.path,
                     error,
                 )
-            return False
-        return True
+            return None
+        return CheckedArguments(arguments, decoded)

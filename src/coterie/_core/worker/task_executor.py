@@ -29,8 +29,9 @@ class TaskExecutor:
         if cancellation is not None:
             await self._end_cancelled(cancellation)
             return
-        arguments = await self._arguments()
-        call = self._task.step_of(arguments)
+        arguments = await self._writer.read_arguments()
+        call = self._task.step_of(arguments, self._owned.decoded_arguments)
+        self._owned.decoded_arguments = None
         with runs.operations.begin("execute", self._task.name) as operation:
             record = self._writer.records.get(TASK_STEP)
             if record is None:
@@ -57,17 +58,14 @@ class TaskExecutor:
         progress = self._writer.run.progress
         failed = []
         if progress.began:
-            call = self._task.step_of(await self._arguments())
+            call = self._task.step_of(await self._writer.read_arguments())
             with self._owned.runs.operations.begin("execute", self._task.name):
                 record = await self.steps.interrupt(call, may_have_started=True)
             if read_detail(record.detail).cause is not None:
                 failed.append(TASK_STEP)
         if self._task.pool == EXTERNAL:
-            await self._task.notify_cancelled(self._writer.run, await self._arguments())
+            await self._task.notify_cancelled(self._writer.run, await self._writer.read_arguments())
         risk = ""
         if failed and self._task.pool == THREADS:
             risk = "was cancelled on a thread, which cannot be stopped, so it may have finished its work"
         await self._owned.fail(cause, failed, attempts=progress.attempts, retry_risk=risk)
-
-    async def _arguments(self) -> bytes:
-        return await self._writer.read_payload(self._writer.run.request.arguments)

@@ -296,9 +296,11 @@ def _step_arguments(
 ) -> dict[str, object]:
     arguments = {}
     for position, call in steps.items():
-        arguments[position] = secrets.collect(named_arguments(call.function, call.arguments))
+        arguments[position] = secrets.collect(named_arguments(call.function, call.arguments.read()))
         if call.undo is not None and position + UNDO in records:
-            arguments[position + UNDO] = secrets.collect(named_arguments(call.undo, call.undo_arguments))
+            arguments[position + UNDO] = secrets.collect(
+                named_arguments(call.undo, call.undo_arguments.read())
+            )
     return arguments
 
 

@@ -7,7 +7,7 @@ other attempt, this module finds the number with which the recorded digest was c
 from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager
 
-from coterie._core.codec.versions import DIGEST_CHOOSER
+from coterie._core.codec.digests import DIGEST_CHOOSER
 from coterie._core.effects.records import Record
 
 _FIELDS_OF_AN_EVENT = frozenset({"value", "key", "id", "time", "partition", "offset"})

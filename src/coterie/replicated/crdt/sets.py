@@ -10,8 +10,8 @@ from typing import Any, ClassVar, Self
 
 import msgspec
 
+from coterie._core.codec.digests import canonical
 from coterie._core.codec.values import ENCODER, UNENCODABLE
-from coterie._core.codec.versions import canonical
 from coterie.errors import InvalidArgument
 
 from . import paths, tree

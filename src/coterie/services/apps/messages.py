@@ -10,8 +10,8 @@ from urllib.parse import quote
 
 import msgspec
 
+from coterie._core.codec.digests import fields_with_defaults
 from coterie._core.codec.values import UNENCODABLE, UNREADABLE
-from coterie._core.codec.versions import fields_with_defaults
 from coterie._core.effects.error_registry import ErrorRegistry
 from coterie._core.ports.context import Metadata, request_id_in, trace_in
 from coterie._core.ports.wire import Failure

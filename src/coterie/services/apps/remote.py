@@ -253,7 +253,7 @@ class RemoteWorkflow[**P, R](StepKind, Synchronous):
     async def _settle(self, step: RunningStep, cause: Cause) -> bool:
         step.detach()
         try:
-            child = self._child(step, step.call.arguments)
+            child = self._child(step, step.call.arguments.read())
         except InvalidArgument:  # So nothing was sent.
             return False
         return await child.settle()

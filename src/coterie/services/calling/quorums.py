@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, NamedTuple, Self
 
 import msgspec
 
-from coterie._core.codec.versions import canonical
+from coterie._core.codec.digests import canonical
 from coterie._core.concurrency.background import cancel_and_wait
 from coterie._core.ports.wire import Failure
 from coterie.errors import (

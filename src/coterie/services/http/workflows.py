@@ -13,7 +13,7 @@ from typing import Any
 import msgspec
 
 from coterie import NodeConfig, Query, RunStatus, Signal, Workflow
-from coterie._core.codec.versions import canonical_digest
+from coterie._core.codec.digests import canonical_digest
 from coterie._core.kernel.declarations import Declarations
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.ports.context import current

@@ -29,12 +29,15 @@ from .database import PostgresDatabase
 EVERYWHERE = "*"
 """Stands for all folders."""
 
+_NOTIFY = "SELECT pg_notify('coterie', $1)"
 _MAX_FOLDERS = 500
 """The most folders in one hint. A NOTIFY payload must be shorter than 8,000 bytes."""
 _COST_S = 0.01
 """The share of the rate limit that a hint from any client uses. This allows 100 hints a second."""
 _POOLED_COST_S = 0.1
 """The cost of a hint for a client behind a pooler, which does not receive other clients' hints."""
+_INSERT_COST_S = 0.002
+"""After any client's hint about inserted runs, an urgent one must wait this long, or is an ordinary hint."""
 _BURST_S = 0.1
 """The burst allowance: how far ahead of the rate limit clients may get before hints are delayed."""
 _MAX_WAIT_S = 1.0
@@ -68,6 +71,7 @@ class Hints:
         self._sending: asyncio.Task[None] | None = None
         self._pooled = True
         self._spent_until = 0.0
+        self._next_insert_at = 0.0
         database.listen = self._listen
 
     @property
@@ -99,6 +103,22 @@ class Hints:
         if folders and (self._sending is None or self._sending.done()):
             self._sending = self._loop.create_task(self._send(), name="hints to PostgreSQL")
 
+    def notify_of_insert(self) -> bool:
+        """Tell all nodes at once to claim runs. Return False if the limit of such hints does not allow it."""
+        if self._pooled or self._loop.time() < self._next_insert_at:
+            return False
+        if self._sending is not None and not self._sending.done():
+            return False
+        self._next_insert_at = self._loop.time() + _INSERT_COST_S
+        self._sending = self._loop.create_task(self._send_insert(), name="hints to PostgreSQL")
+        return True
+
+    async def _send_insert(self) -> None:
+        with suppress(CoterieError):
+            await self._database.query(_NOTIFY, "inserted", listener=True)
+            self.sent += 1
+        await self._send()
+
     async def close(self) -> None:
         """Send any pending hint, with a short timeout. A command may exit right after its commit."""
         if self._sending is not None:
@@ -115,7 +135,7 @@ class Hints:
             since = self._loop.time()
             self._spend(_POOLED_COST_S if self._pooled else _COST_S)
             with suppress(CoterieError):
-                await self._database.query("SELECT pg_notify('coterie', $1)", hint, listener=True)
+                await self._database.query(_NOTIFY, hint, listener=True)
                 self.sent += 1
                 if self._marked_busy:
                     await wait_at_most(self._is_urgent, since + _BUSY_S - self._loop.time())
@@ -146,7 +166,8 @@ class Hints:
             connection.add_termination_listener(lambda _: self.on_hint({EVERYWHERE}))
 
     def _on_notification(self, _connection: object, _process: int, _channel: str, hint: str) -> None:
-        if hint in {"inserted", "inserting"}:  # From `insert_runs`, or from `sql/tables.py`.
+        if hint in {"inserted", "inserting"}:  # Also from `insert_runs`, and from `sql/tables.py`.
+            self._next_insert_at = self._loop.time() + _INSERT_COST_S
             self.on_insert(hint == "inserting")
             return
         sender, *checksums = hint.split(" ")

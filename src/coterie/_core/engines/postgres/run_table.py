@@ -194,8 +194,8 @@ class PostgresRunTable:
     def listening(self, app: str, listener: RunListener) -> AbstractContextManager[None]:
         return self._poller.listening_for_runs(app, listener)
 
-    def send_hint(self, app: str) -> None:
-        self._poller.queued_runs(app)
+    def send_hint(self, app: str, *, is_urgent: bool = False) -> None:
+        self._poller.queued_runs(app, is_urgent=is_urgent)
 
     async def fronts(self, app: str, *, limit: int) -> list[GroupFront]:
         return [GroupFront(*row) for row in await self._search(_FRONTS, app, limit)]
