@@ -149,15 +149,20 @@ async def reminders(
     json=lambda given: {"cancelled": given.reminder},
 )
 async def cancel_reminder(
-    runtime: Runtime, name: str, key: str, reminder: Annotated[str, Cli(audited=True)]
+    runtime: Runtime, name: str, key: str, reminder: Annotated[str, Cli(audited=True)], *, expect: str = ""
 ) -> None:
     """Cancel REMINDER of the actor KEY of the type NAME, or end its `unfinished-message`.
+
+    Options:
+        --expect: Cancel it only if it still has this `id`, which changes when the actor sets it again.
 
     Examples:
         coterie actors cancel-reminder examples/auction.py Auction vase _close
     """
     spec = _spec(runtime, name)
     entry = await _reminder_entry(runtime, spec, key, reminder)
+    if expect not in {"", read_reminder(entry.value).id}:
+        raise Conflict(f"{reminder!r} of {name}[{key!r}] was set again", hint="look at it, and confirm again")
     await end(runtime, spec, entry)
     await EDITED.ask_all(runtime, entry.key)
 

@@ -22,10 +22,12 @@ CHECKS = DoctorChecks({
     "reminders_failing": DoctorCheck(
         "warning", "actors", "coterie actors reminders TARGET --failing",
         "They are retried, and parked when their attempts are used up. Outages do not count.",
+        link="actors",
     ),
     "hot_actor": DoctorCheck(
         "warning", "actors", "coterie actors TARGET",
         "An actor handles one message at a time, so more nodes do not help. Spread its work over more keys.",
+        link="actors",
     ),
 })  # fmt: skip
 
@@ -45,6 +47,7 @@ class ReminderSummary(msgspec.Struct, frozen=True):
     """Whether retries have stopped until an operator resumes the reminder."""
     outages: int
     """How many attempts in a row have failed because of an outage."""
+    id: str
 
 
 async def find_reminders(
@@ -60,7 +63,7 @@ async def find_reminders(
                 name = unquoted(entry.key.rpartition("/")[2])
                 summary = ReminderSummary(
                     spec.name, each.actor_key, name, each.next_attempt, each.every_s,
-                    each.failures, each.error, each.parked, each.outages,
+                    each.failures, each.error, each.parked, each.outages, each.id,
                 )  # fmt: skip
                 found.append(summary)
         if len(found) >= limit:

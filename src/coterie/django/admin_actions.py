@@ -55,8 +55,8 @@ class _Progress(msgspec.Struct):
     refusal: str = ""
     notes: list[str] = []
     after: str = ""
-    times: dict[str, str] = {}
-    """The period of the runs that the question has counted."""
+    pinned: dict[str, str] = {}
+    """The arguments that keep the action to the runs that the question has counted."""
     forks: list[str] = []
     """The first of the new runs."""
 
@@ -146,15 +146,15 @@ def _question(action: str, selection: dict[str, Any]) -> _Progress:
     given = msgspec.structs.asdict(endpoint.arguments(**selection))
     pinned = ask(endpoint.pinned, SimpleNamespace(**given))
     total = int(pinned.pop("expect"))
-    return _Progress(total, times={name: str(time) for name, time in pinned.items()})
+    return _Progress(total, pinned={name: str(value) for name, value in pinned.items()})
 
 
 def _change_chunk(request: HttpRequest, action: str, selection: dict[str, Any], progress: _Progress) -> str:
     """Change some runs and update `progress`. Return `working`, `interrupted`, `finished` or `asking`."""
-    arguments = dict(selection)
+    arguments = {**selection, "shown": progress.pinned.get("shown", "")}
     if "paths" not in selection:
         arguments |= {"limit": _CHUNK, "after": progress.after, "expect": progress.total - progress.visited}
-        arguments |= {name: progress.times.get(name, "") for name in ("since", "until")}
+        arguments |= {name: progress.pinned.get(name, "") for name in ("since", "until")}
     trail = Trail()
     try:
         outcome = _audited(request, _ON_RUNS[action], arguments, trail)

@@ -12,12 +12,15 @@ from coterie import App, Retry, receive
 from coterie._ops.admin.maps import put_entry, scan_map
 from coterie._ops.admin.queues import list_queues, set_queue
 from coterie._ops.admin.registry import endpoint_of
-from coterie._ops.admin.run_changes import cancel_runs, delete_runs, signal_runs
+from coterie._ops.admin.run_changes import cancel_runs, delete_runs, signal_runs, terminate_runs
 from coterie._ops.admin.run_details import show_run
 from coterie._ops.admin.schedules import run_schedule
+from coterie.actors import Actor, actor
+from coterie.actors.admin import cancel_reminder, reminders
 from coterie.errors import Conflict, InvalidArgument
 from coterie.events import Topic
 from coterie.events.ops.admin import dead_letters, drop_dead_letters, replay_dead_letters
+from coterie.services import client
 from coterie.testing import Cluster
 
 ONCE = Retry(attempts=1)
@@ -157,8 +160,61 @@ async def test_a_later_run_with_the_id_of_a_confirmed_one_is_not_deleted() -> No
         assert (await confirm()).changed == ["count/c"]
         await asyncio.sleep(1)
         await count.options(id="c").run(2)
-        assert "a later run with the same id" in (await confirm()).refused["count/c"].message
+        assert "has changed since" in (await confirm()).refused["count/c"].message
         assert await count.handle("c").result() == 2
+
+
+@pytest.mark.parametrize(
+    "selection", [{"paths": ("buggy/1",)}, {"status": ("parked",)}], ids=["name", "filter"]
+)
+@virtual
+async def test_neither_a_repaired_run_nor_one_that_was_not_shown_is_terminated(selection: dict) -> None:
+    app = App("shop")
+    go = app.signal("go", None)
+    bugs = {1, 2}
+
+    @app.workflow
+    async def buggy(number: int) -> None:
+        await receive(go)
+        if number in bugs:
+            raise KeyError("vat")
+        await receive(go)
+
+    async with Cluster(app, nodes=1) as cluster:
+        first, second = await buggy.start_many([(1,), (2,)], id=str)
+        await first.signal(go, None)
+        await cluster.run_until_idle()
+        shown, confirm = await ask(cluster.nodes[0].runtime, terminate_runs, **selection)
+        bugs.remove(1)
+        await first.retry()
+        await second.signal(go, None)
+        await cluster.run_until_idle()
+        outcome = await confirm()
+        assert (shown, outcome.changed, len(outcome.refused)) == (1, [], 1)
+        assert await app.runs(status="cancelled").count() == 0
+
+
+@virtual
+async def test_a_reminder_that_was_set_again_is_not_cancelled() -> None:
+    app = App("shop")
+
+    @actor(app)
+    class Basket(Actor[int]):
+        async def add(self) -> None:
+            self.remind(self.expire, after_s=3600)
+
+        async def expire(self) -> None: ...
+
+    async with Cluster(app, nodes=1) as cluster:
+        runtime, basket = cluster.nodes[0].runtime, client(app, Basket).for_key("ada")
+        await basket.add()
+        [shown] = await reminders(runtime)
+        await basket.add()
+        with pytest.raises(Conflict, match="was set again"):
+            await cancel_reminder(runtime, "Basket", "ada", shown.name, expect=shown.id)
+        [current] = await reminders(runtime)
+        await cancel_reminder(runtime, "Basket", "ada", current.name, expect=current.id)
+        assert await reminders(runtime) == []
 
 
 @virtual

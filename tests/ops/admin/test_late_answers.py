@@ -135,7 +135,7 @@ async def test_a_new_run_that_has_taken_the_id_is_not_deleted_while_it_is_open()
         _, confirm = await ask(runtime, delete_runs, paths=("expense/1",))
         await delete_runs(runtime, ("expense/1",))
         await office.add("1", "waiting")
-        assert "a later run" in (await confirm()).refused["expense/1"].message
+        assert "has changed since" in (await confirm()).refused["expense/1"].message
         assert await office.count("waiting") == 1
 
 

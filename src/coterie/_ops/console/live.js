@@ -14,6 +14,7 @@ import { toJson } from "./format.js";
  * @property {string} [revision] Ask again when this changes. It comes from a query that is cheap to poll.
  * @property {boolean} [later] It may be slow, so it waits until the page has shown its other answers.
  * @property {boolean} [smooth] When the arguments change, keep the old answer until the new one arrives.
+ * @property {string} [owner] Keeps the query apart from an equal one, whose answer may be older.
  * @property {string} [holdWhile] No updates while this selector matches, so that rows do not dodge the mouse.
  */
 
@@ -122,7 +123,7 @@ class Query {
  * @returns {Answer<Api[Name]["result"]>}
  */
 export function live(name, args, options = {}) {
-  const key = name + toJson(args);
+  const key = name + toJson(args) + (options.owner ?? "");
   let query = queries.get(key) ?? previous.get(key);
   if (!query) {
     query = new Query(name, args, options);

@@ -32,15 +32,17 @@ from coterie._core.errors import (
 from coterie._core.kernel.command_line import CommandLine
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.ports.context import CURRENT, Call
+from coterie._core.runs.filters import parse_filter
 from coterie._core.telemetry.audit import outcome_of
 from coterie._core.telemetry.logs import redact
 
 from ..admin.about import about
 from ..admin.registry import TRAIL, Endpoint, Preview, Trail, endpoints
+from ..admin.values import InvalidField
 from .access import Access
 from .config import GatewayConfig
 from .exchange import JSON, Exchange
-from .problems import HttpError
+from .problems import ArgumentFault, BadArguments, HttpError
 from .request import read_body
 
 _HEADERS = [
@@ -193,8 +195,9 @@ class Console:
         preview = endpoint.preview("TARGET", arguments)
         count = None
         pinned = {}
-        if endpoint.count is not None and arguments.get("paths"):
+        if endpoint.period is not None and arguments.get("paths"):
             count = len(set(arguments["paths"]))  # The other arguments may be half typed.
+            pinned = dict(await endpoint.period(self._runtime, SimpleNamespace(**arguments)))
         elif endpoint.count is not None:
             pinning = functools.partial(endpoint.pinned, self._runtime, SimpleNamespace(**arguments))
             pinned = await self._read(endpoint, arguments, who, pinning)
@@ -226,6 +229,9 @@ class Console:
             # Only the failed operation is known to have had no effect, not the action as a whole.
             error.outcome = Outcome.UNKNOWN
             raise
+        except InvalidField as error:
+            fault = ArgumentFault(error.field, f"#/{error.field}", error.reason)
+            raise BadArguments(error.message, hint=error.hint, faults=(fault,)) from None
         return {"message": endpoint.report(arguments, result), "result": result}
 
     async def _query(
@@ -339,6 +345,8 @@ def _decode(endpoint: Endpoint, body: bytes) -> tuple[dict[str, object], str]:
     try:
         given = msgspec.json.decode(body or b"{}", type=dict[str, Any])
         reason = msgspec.convert(given.pop("reason", ""), str)
+        if "status" in endpoint.arguments.__struct_fields__ and isinstance(given.get("status"), list):
+            parse_filter({"status": given["status"]}, now=0)  # Its refusal lists the statuses.
         return msgspec.structs.asdict(msgspec.convert(given, endpoint.arguments)), reason
     except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
         raise InvalidArgument(f"the arguments of {endpoint.function.__name__} are invalid: {error}") from None

@@ -183,11 +183,11 @@ function reminderTable(reminders) {
     ["Failures", ({ failures, error }) => (failures ? `${failures}: ${error}` : faint("none")), "wrap"],
     [
       "Actions",
-      ({ type: name, key, name: reminder, parked }) => {
+      ({ type: name, key, name: reminder, parked, id }) => {
         const which = { name, key, reminder };
         return row(
           parked && actionButton("Resume", "resume_reminder", which),
-          actionButton("Cancel", "cancel_reminder", which),
+          actionButton("Cancel", "cancel_reminder", { ...which, expect: id }),
         );
       },
       "controls",
