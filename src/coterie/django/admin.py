@@ -8,6 +8,7 @@ Django imports this module in every process, so the pages are imported only when
 
 from collections.abc import Mapping
 
+import django
 from django.contrib import admin, messages
 from django.core.exceptions import PermissionDenied
 from django.http import Http404, HttpRequest, HttpResponse
@@ -55,6 +56,7 @@ class _EngineAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
             return content
         title = str(self.opts.verbose_name_plural).capitalize()
         context = {**self.admin_site.each_context(request), "opts": self.opts, "title": title, **content[1]}
+        context["lists_breadcrumbs"] = django.VERSION >= (6, 1)
         return TemplateResponse(request, f"admin/coterie/{content[0]}.html", context, status=status)
 
 

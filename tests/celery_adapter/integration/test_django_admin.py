@@ -307,3 +307,23 @@ def test_the_admin_deletes_no_run_that_fails_after_its_question(tmp_path: Path) 
         page.get_by_role("button", name="Yes").click()
         expect(page.get_by_role("status")).to_have_text("Finished. Deleted 108 of 108. 0 refused.")
         assert count(page, "status=failed") == 5
+
+
+@pytest.mark.nightly
+def test_the_list_has_breadcrumbs_room_for_errors_and_its_buttons_in_sight(tmp_path: Path) -> None:
+    site = Site(tmp_path, LOANS="3")
+    site.manage("migrate")
+    with served(site) as url, chromium() as browser, site.started(*WORKER):
+        site.manage("shell", "-c", INCIDENT)
+        page = open_runs(browser, url, "root")
+        wait_until(lambda: count(page, "status=failed"))
+        page.set_viewport_size({"width": 1280, "height": 800})
+        page.goto(RUNS)
+        expect(page.locator(".breadcrumbs")).to_have_css("padding-left", "40px")
+        assert page.locator("#result_list .note").first.evaluate("(it) => it.clientWidth") > 200
+        assert page.locator(".results").evaluate("(it) => it.scrollWidth <= it.clientWidth")
+        page.set_viewport_size({"width": 400, "height": 800})
+        wanted = page.locator("#errors button, #errors [data-label=Runs], #queues button")
+        edges = wanted.evaluate_all("(all) => all.map((it) => it.getBoundingClientRect().right)")
+        assert len(edges) >= 3
+        assert max(edges) <= 400

@@ -68,6 +68,9 @@ class Form(msgspec.Struct, frozen=True):
     name: str
     doc: str
     value: FormField
+    takes_key: bool = False
+    """Whether the runs have a queue, and so may have a key in it."""
+    needs_key: bool = False
 
 
 class RunForms(msgspec.Struct, frozen=True):
@@ -86,7 +89,9 @@ async def run_forms(runtime: Runtime) -> RunForms:
     for name in sorted({each.base for each in definitions if not each.is_built_in and each.pool != EXTERNAL}):
         newest = find_workflow(app, name)._definition
         summary = inspect.cleandoc(newest.function.__doc__ or "").partition("\n\n")[0]
-        starts.append(Form(name, summary, form_of(newest.arguments)))
+        queue = newest.queue
+        needs_key = queue is not None and queue._needs_keys
+        starts.append(Form(name, summary, form_of(newest.arguments), queue is not None, needs_key))
     signals = [
         Form(name, "", form_of(signal._codec))
         for name, signal in sorted(app.declared(Signal).items())

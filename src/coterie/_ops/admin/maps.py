@@ -2,14 +2,14 @@
 
 import copy
 import dataclasses
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 from typing import Annotated, Any
 
 import msgspec
 
 from coterie._core.codec import UNENCODABLE, codec_for, type_name
-from coterie._core.errors import CorruptData, InvalidArgument
+from coterie._core.errors import Conflict, CorruptData, InvalidArgument
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.maps import StrongMap
 from coterie._core.maps.binding import binding_of
@@ -18,7 +18,7 @@ from coterie._core.ports.store import Entry
 
 from .masking import refuse_mask
 from .registry import Cli, Columns, action, find_declared, query
-from .values import Json, Limit, Undecodable, json_of, shown, undecodable_entry
+from .values import InvalidField, Json, Limit, Undecodable, json_of, shown, undecodable_entry
 
 
 class MapSummary(msgspec.Struct, frozen=True):
@@ -143,16 +143,32 @@ async def put_entry(
     try:
         new = codec_for(found.type).decode_json(value)
     except InvalidArgument as error:
-        raise InvalidArgument(f"{name}: {error.message}") from error
+        raise InvalidField(f"{name}: {error.message}", field="value", reason=str(error.__cause__)) from error
     if not isinstance(found, StrongMap):
         await found.put(key, new)
         return 0
     with suppress(CorruptData):  # The edit may be what repairs the entry.
         if expect and (old := await found.get_item(key)) is not None:
             new = _with_untouched_parts(old.value, new)
-    version = await found.put(key, new, expect=expect, ttl_s="keep" if expect and ttl_s is None else ttl_s)
+    keeps_expiry = expect and ttl_s is None
+    with _expecting(name, key, expect):
+        version = await found.put(key, new, expect=expect, ttl_s="keep" if keeps_expiry else ttl_s)
     await _run_after_edit_hook(runtime, name, key)
     return version
+
+
+@contextmanager
+def _expecting(name: str, key: str, expect: int | None) -> Iterator[None]:
+    """Word the conflict with an expected version for an operator."""
+    try:
+        yield
+    except Conflict as error:
+        if expect is None:
+            raise
+        state = f"has changed since version {expect}" if expect else "already exists"
+        raise Conflict(
+            f"the entry {name}[{key!r}] {state}", hint="look at its value before you try again"
+        ) from error
 
 
 def _with_untouched_parts(old: Any, new: Any) -> Any:
@@ -204,7 +220,8 @@ async def delete_entry(
     if not isinstance(found, StrongMap) and expect is None:
         await found.delete(key)
         return
-    await find_map(runtime, name).delete(key, expect=expect)
+    with _expecting(name, key, expect):
+        await find_map(runtime, name).delete(key, expect=expect)
     await _run_after_edit_hook(runtime, name, key)
 
 

@@ -13,8 +13,8 @@ from coterie._core.locks.leaders import LeaderFunction
 from coterie._core.runs.client import Runs
 from coterie._core.runs.controls import Controls, Limits
 from coterie._core.runs.filters import Filter
-from coterie._core.runs.key_limits import check_enforceable, read_key_limits
-from coterie._core.runs.queues import DEFAULT, KeyLimits, KeysOfQueues, Queue, check_key_limits, served_as
+from coterie._core.runs.key_limits import check_enforceable, list_key_limits, read_key_limits
+from coterie._core.runs.queues import DEFAULT, KeyLimits, KeysOfQueues, Queue, check_limits, served_as
 from coterie._core.runs.search import find_runs
 from coterie._core.runs.state import Status
 from coterie._core.tasks.block import definitions_of
@@ -22,7 +22,7 @@ from coterie._core.tasks.block import definitions_of
 from .queue_keys import QueueKeys, describe_key_limits, keys_of
 from .registry import Cli, action, find_declared, query
 from .runs import runs_of
-from .values import CliLimit
+from .values import CliLimit, InvalidField
 
 _All = Annotated[bool, Cli(help="All queues, and the schedules too.", audited=True)]
 _Slots = Annotated[int | None, Cli(metavar="N", audited=True)]
@@ -32,6 +32,7 @@ _Shown = Annotated[int, msgspec.Meta(ge=0, le=500), Cli(metavar="N", default=5)]
 
 _FRONT = 1000
 """How many runs at the front of a queue are read to find the longest wait."""
+_COUNTED_KEYS = 1000
 
 
 class QueueSummary(msgspec.Struct, frozen=True):
@@ -39,6 +40,8 @@ class QueueSummary(msgspec.Struct, frozen=True):
 
     queue: str
     paused: bool
+    paused_keys: int
+    """How many are paused among its first 1,000 keys with limits of their own."""
     waiting: int
     running: int
     oldest_s: float | None
@@ -86,9 +89,11 @@ async def list_queues(runtime: Runtime, *, keys: _Shown = 0) -> QueueList:
     queues = []
     for name in sorted(_known_names(runs, controls) | {name for name, _ in counts}):
         declared = runs.queues.get(name)
+        limited = await list_key_limits(runs, name, limit=_COUNTED_KEYS) if declared else {}
         summary = QueueSummary(
             queue=name,
             paused=controls.is_paused(name),
+            paused_keys=sum(each.paused for each in limited.values()),
             waiting=counts[name, Status.QUEUED],
             running=counts[name, Status.RUNNING],
             oldest_s=oldest_s.get(name),
@@ -333,7 +338,7 @@ def _limit_called(name: str, known: Collection[str]) -> str:
 async def _set_key(runs: Runs, name: str, key: str, changes: Limits, removed: dict[str, None]) -> str:
     if changes != Limits(concurrency=changes.concurrency, per_s=changes.per_s):
         raise InvalidArgument("one key takes only --concurrency and --per-s")
-    check_key_limits(key, changes.concurrency, changes.per_s)
+    _check_ranges(changes, f"of the key {key!r:.60}", hint="to stop a key, pause it")
     given = removed | msgspec.to_builtins(changes)
     described = describe_key_limits(await _change_key(runs, name, key, **given))
     return (
@@ -341,11 +346,18 @@ async def _set_key(runs: Runs, name: str, key: str, changes: Limits, removed: di
     )
 
 
+def _check_ranges(limits: Limits, of: str, *, hint: str) -> None:
+    for name, value in msgspec.to_builtins(limits).items():
+        slots, rates = ({}, {name: value}) if name.endswith("per_s") else ({name: value}, {})
+        try:
+            check_limits(of, slots, rates)
+        except InvalidConfiguration as error:
+            reason = f"it{error.message.removeprefix(f'{name} {of}')}; {hint}"
+            raise InvalidField(error.message, hint=hint, field=name, reason=reason) from None
+
+
 def _check_limits(runtime: Runtime, name: str, limits: Limits) -> None:
-    try:
-        limits.applied_to(Queue(name))
-    except InvalidConfiguration as error:
-        raise InvalidArgument(error.message, hint="to stop a queue, pause it") from None
+    _check_ranges(limits, f"of the queue {name!r}", hint="to stop a queue, pause it")
     needs_queue = limits.per_key or limits.per_s or limits.per_key_per_s
     if needs_queue and name == DEFAULT and name not in runtime.app.declared(Queue):
         raise InvalidArgument(

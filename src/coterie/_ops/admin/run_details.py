@@ -161,6 +161,7 @@ def _traceback(inspected: Inspection) -> str | None:
     outcome = inspected.run.outcome
     candidates = [outcome.traceback, outcome.cause.traceback if outcome.cause else ""]
     candidates += [step.traceback or "" for step in inspected.steps if step.position in outcome.failed_calls]
+    candidates += [attempt.traceback for each in inspected.delayed[:1] for attempt in each.failed_attempts]
     for step in reversed(inspected.steps):
         candidates.append(step.traceback or "")
         candidates += [attempt.traceback for attempt in step.failed_attempts]
@@ -178,6 +179,7 @@ def _story(inspected: Inspection, summary: RunSummary, now: float, zone: tzinfo)
     run, _, replayed, steps, _ = inspected
     delay = inspected.delay
     note = summary.note or ""
+    caveat = f". {summary.caveat}" if summary.caveat else ""
     wakes = moment_in(zone, run.wait.wake_at)
     if summary.wait is not None:
         return note
@@ -190,14 +192,13 @@ def _story(inspected: Inspection, summary: RunSummary, now: float, zone: tzinfo)
     if run.has_ended and not run.outcome.error:
         ended = "has failed" if run.status is Status.FAILED else "was cancelled"
         undone = ", and its steps were undone" if any(each.state == "undone" for each in steps) else ""
-        caveat = f". {summary.caveat}" if summary.caveat else ""
         return f"{ended}{undone}: {note}{caveat}"
     if delay is not None:
         backoff = backoff_note(delay)
         state = note if note not in {"", backoff} else _whereabouts(run, wakes)
         return f"{state}. It {backoff}"
     if note:
-        return note
+        return note + caveat
     remote_run = next((step.remote_run for step in steps if step.state == "waits" and step.remote_run), None)
     if remote_run is not None:
         return f"waits for {remote_run}."

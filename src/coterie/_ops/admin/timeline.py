@@ -39,6 +39,9 @@ class TimelineStep(msgspec.Struct, kw_only=True):
     began: float | None = None
     took_s: float | None = None
     attempts: int = 1
+    """Includes the attempt that the step is waiting for."""
+    attempts_made: int = 0
+    """The attempts that have begun."""
     failed_attempts: tuple[FailedAttempt, ...] = ()
     """The first and the latest four attempts that were retried. The last has a traceback, until success."""
     error: str | None = None
@@ -55,6 +58,8 @@ class TimelineStep(msgspec.Struct, kw_only=True):
     """The page of that run in its app's console."""
     has_undo: bool = False
     """Whether the step would be undone if the run were."""
+    note: str | None = None
+    """What has become of a step that was skipped."""
 
     @property
     def is_open(self) -> bool:
@@ -83,7 +88,23 @@ async def inspect_run(runs: Runs, path: str) -> Inspection:
     run, records = await read_history(runs, path)
     replayed = replay(definitions_of(app), app._errors, run, records)
     steps = steps_of(run, records, replayed, runs.clock.time(), await _remote_runs(runs, run, records))
-    return Inspection(run, records, replayed, steps, await read_delays(runs, run, limit=_MAX_READS))
+    return Inspection(run, records, replayed, steps, await delayed_steps(runs, run))
+
+
+async def delayed_steps(runs: Runs, run: RunRecord) -> list[DelayedStep]:
+    """Return the steps that wait out a backoff. The one by whose error the run is found comes first."""
+    delayed = await read_delays(runs, run, limit=_MAX_READS)
+    return sorted(delayed, key=lambda each: [run.wait.error] != [a.error for a in each.failed_attempts[-1:]])
+
+
+def attempts_made(run: RunRecord) -> int:
+    """Return how many attempts of a task have begun. A run that is parked has lost the count."""
+    progress = run.progress
+    if not progress.began or run.status is Status.PARKED:
+        return 0
+    has_just_failed = any(each.number == progress.attempts - 1 for each in progress.failed_attempts)
+    is_ahead = run.status is Status.RETRYING or (run.status is Status.QUEUED and has_just_failed)
+    return run.attempts_shown - is_ahead
 
 
 async def _remote_runs(runs: Runs, run: RunRecord, records: Mapping[str, StepRecord]) -> dict[str, str]:
@@ -103,6 +124,7 @@ async def read_attempts(runs: Runs, inspected: Inspection) -> None:
         if step.position == TASK_STEP:
             step.failed_attempts = run.progress.failed_attempts
             step.attempts = run.attempts_shown
+            step.attempts_made = attempts_made(run)
         if (record := inspected.records.get(step.position)) is not None:
             step.child = linked_child(runs.keys, run, step.position, record)
         if step.remote_run is not None:
@@ -124,7 +146,8 @@ def _add_backoffs(inspected: Inspection) -> None:
         step = open_steps.get(position, undo)
         if step is not None and failed_attempts:
             step.failed_attempts = failed_attempts
-            step.attempts = failed_attempts[-1].number + 1
+            step.attempts_made = failed_attempts[-1].number
+            step.attempts = step.attempts_made + 1
         if step is not None and step.state == "next":
             step.state = "waits"
 
@@ -177,6 +200,7 @@ async def _read_child(runs: Runs, parent: RunRecord, step: TimelineStep) -> None
     step.child_status = child.status
     if child.request.parent is not None:  # The step itself makes only one attempt, which waits for the child.
         step.attempts = child.attempts_shown
+        step.attempts_made = attempts_made(child)
         step.failed_attempts = child.progress.failed_attempts
     if step.state == "next" and not child.has_ended:
         step.state = "waits"
@@ -214,12 +238,17 @@ def steps_of(
             steps[-1].number = str(numbers.get(position.removesuffix(UNDO), ""))
         last = max(last, details[position].at)
     skipped = [_recorded(at, records[at], last) for at, detail in details.items() if detail.is_skipped]
+    # After a pivot, a restart skips steps that were not undone, and a fork copies their records.
+    were_undone = not run.progress.pivot and not any(each.copied for each in details.values())
+    for step in skipped:
+        step.note = "ran, and was undone before a retry" if were_undone else "ran before a retry"
     steps = [*heapq.merge(steps, skipped, key=lambda step: details[step.position].at)]
     is_running = run.status is Status.RUNNING
     if run.outcome.cause is not None and not run.has_ended and not waiting:
         state = "in progress" if is_running else "next"
         return steps + [
-            TimelineStep(number="", step=f"undo {name}", state=state) for name in replayed.undo[:1]
+            TimelineStep(number="", step=f"undo {name}", state=state, attempts_made=int(is_running))
+            for name in replayed.undo[:1]
         ]
     for position, name in waiting.items():
         step = TimelineStep(
@@ -235,6 +264,7 @@ def steps_of(
             step.state = "waits"
             step.remote_run = remote_runs[position]
         if step.state != "next":
+            step.attempts_made = 1
             step.began = start.at if start else last
             step.took_s = max(0.0, min(start.until if start else now, now) - step.began)
         steps.append(step)
@@ -245,6 +275,7 @@ def _recorded(position: str, record: StepRecord, before: float) -> TimelineStep:
     """Return the timeline row for a finished call. `before` is the time of the previous record."""
     detail = read_detail(record.detail)
     step = TimelineStep(number="", step=record.name, state="done", attempts=detail.attempts)
+    step.attempts_made = detail.attempts
     step.began = detail.at - detail.took_s
     step.took_s = detail.took_s
     step.position = position

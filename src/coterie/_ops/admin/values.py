@@ -8,7 +8,7 @@ from typing import Annotated, Any
 import msgspec
 
 from coterie._core.codec import UNENCODABLE, Codec
-from coterie._core.errors import CoterieError
+from coterie._core.errors import CoterieError, InvalidArgument
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.maps.deadlines import without_deadline
 from coterie._core.ports.store import Entry
@@ -24,6 +24,15 @@ CliLimit = Annotated[Limit, Cli(most=math.inf, help="Show at most this many.")]
 """`Limit` as a command-line option, where it has no upper bound."""
 Json = Annotated[str, Cli(json=True)]
 _MAX_SHOWN = 16 * 1024
+
+
+class InvalidField(InvalidArgument):
+    """An action has refused its argument `field`. A form shows `reason` there, in place of the message."""
+
+    def __init__(self, message: str, *, hint: str | None = None, field: str, reason: str) -> None:
+        super().__init__(message, hint=hint)
+        self.field = field
+        self.reason = reason
 
 
 class Undecodable(msgspec.Struct, frozen=True):

@@ -141,7 +141,7 @@ def _what_to_do(program: CliProgram, runs: list[RunSummary], *, has_nodes: bool)
 
 
 def _row(run: RunSummary, *, with_arguments: bool) -> OutputRow:
-    row = pick(run, "run status node started waiting_s running_s attempts")
+    row = pick(run, "run status node started waiting_s running_s") | {"attempts": run.attempts_made}
     if with_arguments:
         row["arguments"] = run.arguments
     return row | {"due": None if run.signals else run.due, "note": run.note}
@@ -317,7 +317,7 @@ def _details(run: RunSummary, kind: str) -> dict[str, str]:
         "queue": run.queue,
         "generation": str(run.turn + 1) if run.turn else "",
         "attributes": ", ".join(f"{name}={value}" for name, value in run.attributes.items()),
-        "attempts": str(run.attempts or ""),
+        "attempts": str(run.attempts_made or ""),
         "interruptions": str(run.interruptions or ""),
         "last error": run.last_error,
     }

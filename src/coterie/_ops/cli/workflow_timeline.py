@@ -56,7 +56,9 @@ def lines(steps: Sequence[TimelineStep], width: int, values: Mapping[str, StepVa
         began = "" if step.began is None else moment(step.began)[-time_width:]
         took = span(step.took_s) if step.took_s and step.took_s >= _MIN_S else ""
         labels = [] if step.state == "done" else [step.state]
-        if step.attempts > 1:
+        if step.is_open and 0 < step.attempts_made < step.attempts:
+            labels.append(f"next attempt: {step.attempts}")
+        elif step.attempts > 1:
             labels.append(f"at attempt {step.attempts}" if step.is_open else f"{step.attempts} tries")
         drawn = f"{_bar(step, first, (last - first) / bar):{bar if labels else 0}}"
         columns = f"{name:{longest}}  {began:{time_width}}  {took:>7}"
@@ -74,6 +76,8 @@ def _facts(step: TimelineStep, values: StepValues | None, longest: int) -> Itera
     if arguments:
         text = ", ".join(f"{name}={json_line(value)}" for name, value in arguments.items())
         yield "arguments", _cut(text, longest)
+    if step.note:
+        yield "note", step.note
     if step.child:
         yield "child", f"{step.child} ({step.child_status})" if step.child_status else step.child
     if step.remote_run:

@@ -9,7 +9,7 @@ import { number } from "./format.js";
 import { live, refresh } from "./live.js";
 import { about } from "./session.js";
 import { announce } from "./toast.js";
-import { button, command, footer, loaded, problem, prose, remark, withValue } from "./widgets.js";
+import { button, command, footer, loaded, notice, problem, prose, remark, withValue } from "./widgets.js";
 
 /** @import { Action, Api } from "coterie-api" */
 /**
@@ -24,6 +24,8 @@ import { button, command, footer, loaded, problem, prose, remark, withValue } fr
  * @property {(args: any) => object} [finish] Turns the edited arguments into those that are sent.
  * @property {Editor} [editor] Edits arguments in place of `fields`.
  * @property {(result: Api[Name]["result"]["result"]) => void} [done]
+ * @property {(result: Api[Name]["result"]["result"]) => string | false} [report] Replaces the node's message.
+ * @property {(args: any) => Promise<import("./dom.js").Content>} [reread] Shows the state after a conflict.
  * @property {string} [effect] What `offer` shows in place of the general consequence.
  * @property {string} [title] Replaces the dialog's general question.
  * @property {string} [consequence] Replaces the dialog's general consequence.
@@ -59,8 +61,8 @@ export function offer(label, name, args, options = {}) {
 }
 
 /** @param {Action} name @param {any} args */
-export function preview(name, args, smooth = false) {
-  return live(`${name}/preview`, args, { once: true, smooth });
+export function preview(name, args, smooth = false, owner = "") {
+  return live(`${name}/preview`, args, { once: true, smooth, owner });
 }
 
 /** An id that makes a request safe to send again. */
@@ -108,6 +110,15 @@ export function confirm(label, name, initial, options) {
   let busy = false;
   /** @type {ApiError | undefined} */
   let error;
+  /** @type {import("./dom.js").Content} */
+  let newState;
+
+  /** A refusal is about what was sent, so an edit ends it. A warning that it may have had an effect stays. */
+  function oninput() {
+    if (error?.outcome !== "not_applied") return;
+    error = undefined;
+    redraw();
+  }
 
   /** @param {SubmitEvent & { target: HTMLFormElement }} event */
   async function onsubmit(event) {
@@ -120,7 +131,7 @@ export function confirm(label, name, initial, options) {
       const given = { ...finish(args), ...editor?.args({ masked: false }), ...pinned, ...key, reason };
       const { message, result } = await request(name, given);
       checkNotRefused(given.paths, result);
-      announce(message);
+      announce(options.report?.(result) || message);
       done?.(result);
       if (isOpen(draw)) {
         closeDialog();
@@ -129,6 +140,7 @@ export function confirm(label, name, initial, options) {
     } catch (caught) {
       error = /** @type {ApiError} */ (caught);
       if (!isOpen(draw)) announce(`${label} failed: ${error.message}`);
+      else if (error.status === 409) newState = await options.reread?.(args).catch(() => newState);
     }
     busy = false;
     refresh();
@@ -166,18 +178,20 @@ export function confirm(label, name, initial, options) {
       name,
       { ...finish(args), ...editor?.args({ masked: true }) },
       !!editor || args !== initial,
+      "dialog",
     );
     pinned = answer.data?.pinned ?? {};
     const matches = answer.data?.pinned.expect;
     const refusal = fieldError(answer.error ?? error);
     return h(
       "form",
-      { onsubmit },
+      { onsubmit, oninput },
       h("h2", { id: "dialog-title" }, title ?? answer.data?.title ?? label),
       refusal && answer.error
         ? failure(answer.error)
         : loaded(answer, (general) => remark(prose(consequence ?? general.consequence))),
       matches !== undefined && h("p", { key: "matches" }, h("b", {}, `${number(Number(matches))} in all.`)),
+      newState && h("div", { key: "new state" }, notice("warning", newState)),
       editor?.draw(refusal),
       Object.entries(fields).map((field) => input(field, refusal)),
       reasonField(),

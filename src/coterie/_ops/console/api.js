@@ -8,11 +8,13 @@ import { capitalize, parseJson, toJson } from "./format.js";
 export const credentials = { token: "" };
 
 export class ApiError extends Error {
-  /** @param {number} status 0 if there was no answer. @param {Record<string, string>} problem RFC 9457. */
-  constructor(status, { detail, hint, outcome }) {
+  /** @param {number} status 0 if there was no answer. @param {Record<string, any>} problem RFC 9457. */
+  constructor(status, { detail, hint, outcome, errors }) {
     super([detail, hint && capitalize(hint)].filter(Boolean).join("\n"));
     this.status = status;
     this.outcome = outcome ?? "unknown";
+    /** The argument that was refused, if the node names one. @type {{ parameter: string, message: string } | undefined} */
+    this.fault = errors?.[0];
   }
 }
 

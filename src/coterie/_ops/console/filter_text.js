@@ -16,6 +16,9 @@ const PAIR = /^([\w.-]+)=(.*?),?$/;
 /** How a pasted error begins: `KeyError: `. */
 const ERROR = /^[\w.]*[A-Z]\w*: /;
 
+/** A value in the list that is empty, shortened or masked. The node cannot compare it. */
+const INCOMPARABLE = /^(null|\[.*\]|\{.*\})$|…$|\(secret\)/;
+
 /** Parse `customer=42, country=AT`. @param {string} text */
 export function pairs(text) {
   if (!text) return [];
@@ -26,11 +29,25 @@ export function pairs(text) {
 }
 
 /** @param {string} text */
-const inQuotes = (text) => `"${text.replace(/["\\]/g, "\\$&")}"`;
+const inQuotes = (text) => JSON.stringify(text);
 /** @param {string} text */
 export const asWord = (text) => (/[\s"]|,$/.test(text) ? inQuotes(text) : text);
+
 /** @param {string} word */
-const unquote = (word) => word.replace(QUOTED, (_, inner) => inner.replace(/\\(.)/g, "$1"));
+function unquote(word) {
+  return word.replace(QUOTED, (quoted, inner) => {
+    try {
+      return JSON.parse(quoted);
+    } catch {
+      return inner.replace(/\\(.)/g, "$1");
+    }
+  });
+}
+
+/** Return the names of the arguments in a filter that cannot be compared. @param {string} argument */
+export function incomparable(argument) {
+  return pairs(argument).flatMap(([name, value]) => (INCOMPARABLE.test(value) ? name : []));
+}
 
 /** Return the filter in the address as it is typed. */
 export function filterText() {
@@ -106,7 +123,7 @@ function argumentsIn(name, text) {
 /** Return what else a filter may mean, the most likely first. @param {Conditions} filter @returns {Conditions[]} */
 export function otherReadings(filter) {
   const { search = "", argument, attribute, error } = filter;
-  if (!search) return argument && !attribute ? [{ ...filter, argument: "", attribute: argument }] : [];
+  if (!search) return argument ? otherArguments(filter, argument) : [];
   const [, task, shortId] = /^(?:(.+)\/)?…(\w+)$/.exec(search) ?? [];
   const [, name, value] = /^([\w.-]+): ?(\S+)$/.exec(search) ?? [];
   const pair = name && `${name}=${unquote(value)}`;
@@ -119,4 +136,15 @@ export function otherReadings(filter) {
     !error && { error: `: ${message}` },
   ];
   return readings.flatMap((each) => (each ? { ...filter, search: "", ...each } : []));
+}
+
+/** @param {Conditions} filter @param {string} argument @returns {Conditions[]} */
+function otherArguments(filter, argument) {
+  const leftOut = incomparable(argument);
+  const rest = pairs(argument).filter(([name]) => !leftOut.includes(name));
+  const readings = [
+    leftOut.length > 0 && rest.length > 0 && { argument: rest.map((pair) => pair.join("=")).join(",") },
+    !filter.attribute && { argument: "", attribute: argument },
+  ];
+  return readings.flatMap((each) => (each ? { ...filter, ...each } : []));
 }

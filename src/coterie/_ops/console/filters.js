@@ -2,7 +2,15 @@
 
 import { request } from "./api.js";
 import { h } from "./dom.js";
-import { asWord, CONDITIONS, filterText, otherReadings, pairs, parseFilter } from "./filter_text.js";
+import {
+  asWord,
+  CONDITIONS,
+  filterText,
+  incomparable,
+  otherReadings,
+  pairs,
+  parseFilter,
+} from "./filter_text.js";
 import { list } from "./format.js";
 import { live } from "./live.js";
 import { here, param } from "./route.js";
@@ -10,6 +18,7 @@ import { about, askForValues } from "./session.js";
 import { link, withValue } from "./widgets.js";
 
 /** @import { CountRunsArguments as RunFilter, Status } from "coterie-api" */
+/** @import { Conditions } from "./filter_text.js" */
 /** @import { Params } from "./route.js" */
 
 const PERIODS = { "": "Any time", "1h": "Last hour", "24h": "Last 24 h", "7d": "Last 7 days" };
@@ -41,10 +50,27 @@ export function runFilter(valueOf = param) {
 /** Say that the filter matches nothing, and what may have been meant. */
 export function noMatches() {
   if (!hasFilter()) return "No runs yet.";
-  const meant = live("suggest_filter", runFilter(), { once: true }).data ?? {};
-  const parts = Object.entries(meant).map(([name, text]) => `${name}:${asWord(text)}`);
-  return ["No run matches.", parts.length > 0 && [" Did you mean ", link(filtered(meant), list(parts)), "?"]];
+  const filter = Object.fromEntries(CONDITIONS.map((name) => [name, param(name)]));
+  const asError = otherReadings(filter).find(({ error }) => error !== filter.error);
+  const leftOut = incomparable(filter.argument);
+  return [
+    "No run matches.",
+    suggestion(filter) || (asError && suggestion(asError)),
+    leftOut.length > 0 && ` An empty, shortened or masked value cannot be compared: ${list(leftOut)}.`,
+  ];
 }
+
+/** @param {Conditions} conditions */
+function suggestion(conditions) {
+  const meant = live("suggest_filter", asFilter(conditions), { once: true }).data ?? {};
+  const parts = Object.entries(meant).map(([name, text]) => `${name}:${asWord(text)}`);
+  return (
+    parts.length > 0 && [" Did you mean ", link(filtered({ ...conditions, ...meant }), list(parts)), "?"]
+  );
+}
+
+/** @param {Conditions} conditions */
+const asFilter = (conditions) => runFilter((name) => conditions[name] ?? "");
 
 /** Apply a typed filter. If it finds nothing, but another reading of it does, that takes its place. @param {string} text */
 async function search(text) {
@@ -54,15 +80,22 @@ async function search(text) {
   const others = otherReadings(filter).filter(({ argument }) => !argument || about().may_act);
   if (!others.length || (await findsRuns(filter))) return;
   for (const reading of others) {
-    const isMeant = await findsRuns(reading);
+    const meant = (await findsRuns(reading)) ? reading : await withLineBreaks(reading);
     if (location.hash !== shown) return;
-    if (isMeant) return location.replace(filtered(reading));
+    if (meant) return location.replace(filtered(meant));
   }
 }
 
-/** @param {import("./filter_text.js").Conditions} conditions */
+/** Return the filter for an error of several lines that was pasted as one, if there is any. @param {Conditions} conditions */
+async function withLineBreaks(conditions) {
+  if (!conditions.error?.includes(" ")) return undefined;
+  const { error } = await request("suggest_filter", asFilter(conditions)).catch(() => ({ error: "" }));
+  return error?.replace(/\s+/g, " ") === conditions.error ? { ...conditions, error } : undefined;
+}
+
+/** @param {Conditions} conditions */
 function findsRuns(conditions) {
-  return request("list_runs", { ...runFilter((name) => conditions[name] ?? ""), limit: 1 }).then(
+  return request("list_runs", { ...asFilter(conditions), limit: 1 }).then(
     ({ runs }) => runs.length > 0,
     () => false,
   );

@@ -24,11 +24,15 @@ const BADGES = {
   healing: badge("retrying", "Recovering"),
 };
 
-/** Return where a finding links to. @param {Finding} finding @returns {Partial<(typeof AREAS)[string]>} */
-function linkOf({ area, check }) {
-  if (["queue_paused", "all_paused"].includes(check)) return { view: "queues", label: "See the queues" };
+/** Return where a finding links to. @param {Finding} finding @returns {{ view?: string, href?: string, label?: string }} */
+function linkOf({ area, link, subjects }) {
+  if (link) {
+    const [view] = link.split("?");
+    return { view, href: `#${link}`, label: `See the ${link.startsWith("runs?run=") ? "run" : view}` };
+  }
   const page = addedPages().find(({ areas }) => areas?.[area]);
-  return page ? { view: page.name, ...page.areas?.[area] } : (AREAS[area] ?? {});
+  const { view, label, parameter } = page ? { view: page.name, ...page.areas?.[area] } : (AREAS[area] ?? {});
+  return { view, label, href: view && address(view, parameter ? { [parameter]: subjects[0] } : {}) };
 }
 
 /** Other views need it only for the numbers in the menu. */
@@ -49,20 +53,11 @@ export function findingList(findings) {
 /** A summary may end in a long error message, so its first clause is set apart. @param {string} summary */
 const clauses = (summary) => /^(.*?)(?:[.:] |\.?$)(.*)/s.exec(summary)?.slice(1) ?? [];
 
-/** Return the filter for a finding about runs. @param {Finding} finding */
-function runsOf({ check, subjects }) {
-  if (["runs_failing", "runs_unresolved"].includes(check)) return { status: "failed", task: subjects[0] };
-  if (check === "parked_workflows") return { status: "parked" };
-  return null;
-}
-
 /** @param {Finding} finding */
 function item(finding) {
   const { check, subjects, summary, consequence } = finding;
-  const { view, label, parameter } = linkOf(finding);
+  const { href, label } = linkOf(finding);
   const [title, cause] = clauses(summary);
-  const runs = runsOf(finding);
-  const target = runs ?? { status: "", ...(parameter && { [parameter]: subjects[0] }) };
   return h(
     "li.finding",
     { key: `${check} ${subjects[0]}` },
@@ -76,6 +71,6 @@ function item(finding) {
       finding.symptoms.map((each) => remark("Symptom: ", prose(clauses(each.summary)[0]), ".")),
       finding.command && suggested(finding.command),
     ),
-    row(view && h("a.button", { href: address(view, target) }, runs ? "See the runs" : label)),
+    row(href && h("a.button", { href }, label)),
   );
 }

@@ -42,6 +42,13 @@ export function moment(time) {
   return (day === DATE.format() ? "" : `${day} `) + TIME.format(time * 1000);
 }
 
+/** Return a time that `moment` has written in ISO 8601. Return other text as it is. @param {string} text */
+export function fromMoment(text) {
+  const [, day = DATE.format(), time] = /^(?:(\d+ \w+ \d{4}) )?(\d\d:\d\d:\d\d)$/.exec(text.trim()) ?? [];
+  const date = new Date(`${day} ${time}`);
+  return time && date.getTime() && DATE.format(date) === day ? date.toISOString() : text;
+}
+
 /** Return the time of day with milliseconds. @param {number} time */
 export function exactMoment(time) {
   return `${moment(time)}.${String(Math.floor(1000 * time) % 1000).padStart(3, "0")}`;

@@ -5,7 +5,7 @@ import { live } from "./live.js";
 import { cursor } from "./rates.js";
 import { param } from "./route.js";
 import { cli, hasRuns } from "./session.js";
-import { badge, facts, footer, loaded, padded, panel, pick, table } from "./widgets.js";
+import { badge, facts, footer, loaded, notFound, padded, panel, pick, table } from "./widgets.js";
 
 /** @import { NodeSummary, Top } from "coterie-api" */
 
@@ -23,15 +23,17 @@ export function loadAtCursor() {
 }
 
 export function nodesPanel(columns = 7) {
-  return panel(
+  const isUnknown = param("node") && live("nodes", {}).data?.every(({ name }) => name !== param("node"));
+  const all = panel(
     "Nodes",
-    { columns, detail: !!param("node"), note: cursor() > 0 && `load at ${moment(cursor())}` },
+    { columns, detail: !!param("node") && !isUnknown, note: cursor() > 0 && `load at ${moment(cursor())}` },
     withNodes((nodes) => [
       nodeTable(nodes, loadAtCursor()),
       nodes.filter(({ name }) => name === param("node")).map(nodeFacts),
     ]),
     footer(cli("status")),
   );
+  return [all, isUnknown && notFound("node", "node")];
 }
 
 /** @param {NodeSummary} node */

@@ -3,7 +3,7 @@
 import { actionButton } from "./actions.js";
 import { h } from "./dom.js";
 import { tasksPanel, toRuns } from "./figures.js";
-import { duration, number, sum } from "./format.js";
+import { count, duration, number, sum } from "./format.js";
 import { limitsButton } from "./limits.js";
 import { live } from "./live.js";
 import { keyPanels } from "./queue_keys.js";
@@ -55,6 +55,11 @@ export function queues() {
     Queued: number(sum(all, ({ waiting }) => waiting)),
     Running: number(sum(all, ({ running }) => running)),
     Paused: alarm("paused", all.filter(({ paused }) => paused).length),
+    "Paused keys":
+      alarm(
+        "paused",
+        sum(all, ({ paused_keys }) => paused_keys),
+      ) || null,
   };
   const below = param("keys") ? keyPanels(param("keys")) : tasksPanel();
   return [heading("Queues", figures), missingWorkers(), queuesPanel(), below];
@@ -74,7 +79,7 @@ function queuesPanel() {
     loaded(answer, ({ queues, all_paused }) =>
       table(queues, { key: ({ queue }) => queue }, [
         ["Queue", ({ queue }) => link(address("runs", { queue }), queue), "wrap"],
-        ["State", ({ paused }) => (paused ? badge("paused") : badge("running", "Active"))],
+        ["State", state],
         ["Queued", ({ queue, waiting }) => toRuns(number(waiting), { queue, status: "queued" }), "numeric"],
         ["Oldest", ({ oldest_s }) => duration(oldest_s), "numeric"],
         ["Running", ({ running }) => number(running), "numeric"],
@@ -91,6 +96,12 @@ function queuesPanel() {
     ),
     footer(cli("queues")),
   );
+}
+
+/** @param {QueueSummary} queue */
+function state({ queue, paused, paused_keys }) {
+  const keys = paused_keys > 0 && link(address("queues", { keys: queue }), count(paused_keys, "paused key"));
+  return [paused ? badge("paused") : badge("running", "Active"), keys && h("div", {}, keys)];
 }
 
 /** @param {QueueSummary} queue */

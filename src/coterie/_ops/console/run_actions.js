@@ -2,15 +2,15 @@
 
 import { actionButton } from "./actions.js";
 import { FORK_FIELDS } from "./bulk.js";
-import { capitalize, count, duration, list, moment } from "./format.js";
+import { capitalize, count, duration, fromMoment, list, moment } from "./format.js";
 import { highlightError, splitReason } from "./highlight.js";
 import { remoteLink } from "./inspector.js";
-import { runAddress } from "./route.js";
+import { address, runAddress } from "./route.js";
 import { signalButton } from "./run_forms.js";
 import { runLink } from "./run_table.js";
 import { about } from "./session.js";
-import { stepsOf, stoppedStep } from "./steps.js";
-import { facts, notice, prose } from "./widgets.js";
+import { retriedStep, stepsOf, stoppedStep } from "./steps.js";
+import { facts, link, notice, prose } from "./widgets.js";
 
 /** @import { RunAction, RunDetail } from "coterie-api" */
 /** @import { Content } from "./dom.js" */
@@ -49,10 +49,20 @@ function choiceButton(run, choice, primary) {
     return actionButton(label, "fork_runs", { paths, from_step: "", id: "" }, { ...options, ...FORK });
   }
   if (action === "reschedule") {
-    const change = { fields: { at: "New time: 30m or 2h from now, or 2027-01-31T09:00 in UTC" } };
+    const change = {
+      fields: { at: "New time: 30m or 2h from now, or 2027-01-31T09:00 in UTC" },
+      finish: (/** @type {{ at: string }} */ args) => ({ ...args, at: fromMoment(args.at) }),
+    };
+    /** @param {{ changed: string[] }} result */
+    const report = ({ changed }) => changed.length > 0 && "The run is due now.";
     return [
       actionButton("Reschedule", "reschedule_runs", { paths, at: "1h" }, change),
-      actionButton("Run now", "reschedule_runs", { paths }, { ...options, title: `Run ${run.run} now?` }),
+      actionButton(
+        "Run now",
+        "reschedule_runs",
+        { paths },
+        { ...options, report, title: `Run ${run.run} now?` },
+      ),
     ];
   }
   const verb = /** @type {"retry" | "cancel" | "terminate"} */ (action);
@@ -92,6 +102,7 @@ export function situation(run) {
   const hasError = ["parked", "failed", "retrying", "cancelled"].includes(status);
   const values = facts(
     {
+      "Being undone": run.undoing !== null && highlightError(run.undoing),
       ...(hasError ? failure(run) : wait(run)),
       ...consequences(run),
       "Code mismatch": !ended && problem !== run.note && problem && prose(capitalize(problem)),
@@ -113,7 +124,7 @@ function failure(run) {
     Error: status !== "cancelled" && error && highlightError(error),
     Step: step?.kind !== "Task" && step?.step,
     Child: step?.child && runLink(step.child),
-    Attempts: step?.made || null,
+    Attempts: step?.attempts_made || null,
     "Next attempt": status === "retrying" && due && later(due),
     Undone: undone.length > 0 && list(undone.map(({ name }) => name)),
     "May still be running": run.caveat,
@@ -127,26 +138,34 @@ const earlier = (time) => `${moment(time)}, ${duration(about().time - time)} ago
 
 /** @param {RunDetail} run @returns {Facts} */
 function wait(run) {
-  const { status, wait: stall, note, due, signals, started, queue } = run;
+  const { status, wait: stall, note, due, signals, started, queue, key, undoing } = run;
   if (stall) {
     const error = highlightError(stall.error);
+    const terminate = undoing && stall.hang && run.choices.find(({ action }) => action === "terminate");
     return {
       "Waits for": capitalize(stall.waits_for),
       Since: earlier(stall.since),
       [stall.hang ? "Place" : "Last error"]: error,
+      "To end it": terminate && capitalize(terminate.effect),
     };
   }
-  const remarks = { Note: !signals.length && note && prose(capitalize(note)) };
+  const isToldAlready = signals.length > 0 || (undoing && note?.endsWith(undoing));
+  const remarks = { Note: !isToldAlready && note && prose(capitalize(note)) };
   const open = stepsOf(run).filter(({ isOpen }) => isOpen);
   if (status === "scheduled") return { "Waits for": "Its start time", Due: due && later(due), ...remarks };
   if (status === "queued") {
     const since = stepsOf(run).findLast(({ isOpen }) => !isOpen)?.end ?? started;
-    return { "Waits for": `A worker of the queue ${queue ?? "default"}`, Since: earlier(since), ...remarks };
+    return {
+      "Waits for": !remarks.Note && `A worker of the queue ${queue ?? "default"}`,
+      "Held back": remarks.Note,
+      Since: earlier(since),
+      Key: key && link(address("queues", { keys: queue }), key),
+    };
   }
   const awaited = open.filter(({ look, child }) => child || (look !== "queued" && look !== "running"));
   if (status === "done" || !awaited.length) return remarks;
-  const [first] = awaited;
-  const retried = awaited.find(({ look }) => look === "retrying")?.failed_attempts.at(-1);
+  const first = retriedStep(run) ?? awaited[0];
+  const retried = [first, ...awaited].find(({ look }) => look === "retrying")?.failed_attempts.at(-1);
   return {
     "Waits for": [subject(first), awaited.length > 1 && ` and ${awaited.length - 1} more`],
     Since: first.start !== null && earlier(first.start),

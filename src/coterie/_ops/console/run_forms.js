@@ -16,7 +16,7 @@ import { button, icon, prose, remark, withValue } from "./widgets.js";
 class FormChoice {
   /** @param {Form[]} forms @param {string} preferred */
   constructor(forms, preferred) {
-    this.options = forms.map(({ name, doc, value }) => ({ name, doc, form: new TypedForm(value) }));
+    this.options = forms.map((each) => ({ ...each, form: new TypedForm(each.value) }));
     this.chosen = this.options.find(({ name }) => name === preferred) ?? this.options[0];
   }
 
@@ -61,7 +61,7 @@ function openStart({ starts }) {
   const generatedId = randomId();
   const typed = { id: "", key: "", attributes: "" };
   /** @param {keyof typeof typed} name @param {string} label @param {string} placeholder */
-  function field(name, label, placeholder) {
+  function field(name, label, placeholder, required = false) {
     const oninput = withValue((text) => {
       typed[name] = text;
       redraw();
@@ -71,7 +71,7 @@ function openStart({ starts }) {
       "label",
       { key: name },
       label,
-      h(element, { value: typed[name], oninput, placeholder, autocomplete: "off" }),
+      h(element, { value: typed[name], oninput, placeholder, required, autocomplete: "off" }),
     );
   }
   /** @type {import("./actions.js").Editor} */
@@ -79,14 +79,20 @@ function openStart({ starts }) {
     draw: (error) => [
       choice.draw("Task", "Arguments", error),
       field("id", "Run id", "Random"),
-      field("key", "Key in its queue", "None"),
+      choice.chosen.takes_key &&
+        field(
+          "key",
+          "Key in its queue",
+          choice.chosen.needs_key ? "Required" : "None",
+          choice.chosen.needs_key,
+        ),
       field("attributes", "Attributes", "name=value, one on each line"),
     ],
     args: (how) => ({
       name: choice.chosen.name,
       arguments: choice.chosen.form.toJson(how),
       id: typed.id.trim() || generatedId,
-      key: typed.key,
+      key: choice.chosen.takes_key ? typed.key : "",
       attributes: attributesIn(typed.attributes),
     }),
   };

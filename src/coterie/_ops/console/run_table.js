@@ -63,7 +63,7 @@ function rows(run, depth, options) {
   const { selection } = options;
   options.drawn.add(run.run);
   const [what, more] = detail(run);
-  const hasError = ["parked", "failed", "retrying"].includes(run.status);
+  const hasError = ["parked", "failed", "retrying"].includes(run.status) || !!run.backoff;
   const row = h(
     "tr",
     { key: run.run, class: depth > 0 && "child" },
@@ -88,9 +88,8 @@ function rows(run, depth, options) {
   return [row, canUnfold && unfolded.has(run.run) && childRows(run.run, depth + 1, options)];
 }
 
-/** The count of a retrying run includes the attempt that it waits for. @param {RunSummary} run */
-function attempts({ attempts, status }) {
-  const made = attempts && attempts - (status === "retrying" ? 1 : 0);
+/** @param {RunSummary} run */
+function attempts({ attempts_made: made }) {
   return made && made > 1 ? number(made) : faint(made);
 }
 
@@ -149,10 +148,16 @@ function name({ run, parent, arguments: given }, depth) {
 }
 
 /** Return what a run waits for or why it has stopped, and a second line. @param {RunSummary} run @returns {Content[]} */
-function detail({ status, note, last_error, wait, due, signals, node, queue, failed_step, has_undone }) {
+function detail(run) {
+  const { status, note, last_error, wait, backoff, due, signals, node, queue, failed_step, has_undone } = run;
   const now = about().time;
   const dueIn = due && duration(due - now);
-  if (wait) return [`Waits for ${wait.waits_for}`, `${duration(now - wait.since)} · ${wait.error}`];
+  const waits = run.undoing ? "Being undone, and waits" : "Waits";
+  if (wait) return [`${waits} for ${wait.waits_for}`, `${duration(now - wait.since)} · ${wait.error}`];
+  if (backoff) {
+    const next = dueIn && !signals.length ? `Next attempt in ${dueIn}` : `Next attempt: ${backoff.attempt}`;
+    return [highlightError(last_error ?? ""), run.undoing ? `Being undone · ${next}` : next];
+  }
   switch (status) {
     case "parked": {
       const { step, error } = splitReason(note ?? "");

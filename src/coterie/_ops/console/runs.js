@@ -138,9 +138,11 @@ function filterActions(runs, counter) {
     );
     return wanted.length > 0 && counter?.count(filter.task?.split("@")[0] ?? "", wanted) !== "0";
   }
+  // An error also finds the workflows whose step is in a backoff.
+  const retried = [...STATUSES_FOR.Retry, ...(filter.error ? ["running", "waiting"] : [])];
   return [
     h("b", {}, all ? "All runs" : ["All runs with ", code(filterText())]),
-    mayHave(STATUSES_FOR.Retry) && bulkButton("Retry all", "Retry", matching),
+    mayHave(retried) && bulkButton("Retry all", "Retry", matching),
     param("status") && bulkButton("Fork all", "Fork", matching),
     mayHave(STATUSES_FOR.Cancel) && bulkButton("Cancel all", "Cancel", matching),
     mayHave(STATUSES_FOR.Delete) && bulkButton("Delete all", "Delete", matching),
@@ -150,9 +152,8 @@ function filterActions(runs, counter) {
 /** @param {RunList["runs"]} runs */
 function selectionActions(runs) {
   const paths = [...selection.paths];
-  /** A workflow whose step is in a backoff can be retried too. @param {RunList["runs"][number]} run */
-  const isInBackoff = ({ status, last_error }) => !!last_error && ["running", "waiting"].includes(status);
-  const statusOf = new Map(runs.map((run) => [run.run, isInBackoff(run) ? "retrying" : run.status]));
+  // A workflow whose step is in a backoff can be retried too.
+  const statusOf = new Map(runs.map((run) => [run.run, run.backoff ? "retrying" : run.status]));
   /**
    * A button for the selected runs that the action can change. The status of an unfolded child is not known here.
    * @param {string} label @param {"retry_runs" | "cancel_runs" | "delete_runs"} name @param {string[]} statuses

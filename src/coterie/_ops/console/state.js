@@ -1,6 +1,7 @@
 // State and locks: what is stored, and who holds what for how long?
 
 import { actionButton } from "./actions.js";
+import { request } from "./api.js";
 import { duration, list } from "./format.js";
 import { live } from "./live.js";
 import { param, setParams } from "./route.js";
@@ -9,12 +10,14 @@ import { decodingProblem } from "./stored.js";
 import {
   button,
   code,
+  facts,
   faint,
   filter,
   footer,
   heading,
   alarm,
   notice,
+  notFound,
   loaded,
   padded,
   panel,
@@ -24,7 +27,7 @@ import {
   table,
 } from "./widgets.js";
 
-/** @import { Locks, MapSummary } from "coterie-api" */
+/** @import { Locks, MapEntry, MapSummary } from "coterie-api" */
 
 const PAGE = 50;
 const MAX_LOCKS = 200;
@@ -48,15 +51,17 @@ export function state() {
         ]),
       ),
     ),
-    panel(
-      chosen ? `Entries of ${chosen.name}` : "Entries",
-      { columns: 7, detail: true },
-      !showsValues()
-        ? withheld("entries")
-        : chosen
-          ? entries(chosen)
-          : remark("Pick a map to see its entries."),
-    ),
+    maps.data && param("map") && !chosen
+      ? notFound("strong map", "map")
+      : panel(
+          chosen ? `Entries of ${chosen.name}` : "Entries",
+          { columns: 7, detail: true },
+          !showsValues()
+            ? withheld("entries")
+            : chosen
+              ? entries(chosen)
+              : remark("Pick a map to see its entries."),
+        ),
   ];
 }
 
@@ -112,6 +117,30 @@ function shortened(json) {
   return code(json.length > 200 ? `${json.slice(0, 200)}…` : json);
 }
 
+/** @param {MapEntry} entry */
+const valueOf = ({ value, undecodable }) =>
+  undecodable ? [shortened(undecodable.raw), decodingProblem(undecodable)] : shortened(value);
+
+/**
+ * After a conflict, the dialog shows the entry as it is, and from then on expects that version.
+ * @param {string} label @param {"put_entry" | "delete_entry"} action @param {any} initial
+ * @param {Record<string, string>} [fields]
+ */
+function entryButton(label, action, initial, fields) {
+  /** @type {{ key: string, expect: number } | undefined} */
+  let seen;
+  /** @param {{ name: string, key: string }} args */
+  async function reread({ name, key }) {
+    const [first] = (await request("scan_map", { name, prefix: key, limit: 1 })).entries;
+    const entry = first?.key === key ? first : undefined;
+    if (entry || action === "put_entry") seen = { key, expect: entry?.version ?? 0 };
+    return facts({ Key: key, "Value now": entry ? valueOf(entry) : "None: it was deleted" }, "strip");
+  }
+  /** @param {{ key: string }} args */
+  const finish = (args) => (args.key === seen?.key ? { ...args, ...seen } : args);
+  return actionButton(label, action, initial, { fields, reread, finish });
+}
+
 /** @param {MapSummary} map */
 function entries({ name }) {
   const fields = { value: "Value, as JSON" };
@@ -123,33 +152,28 @@ function entries({ name }) {
       ({ entries, more }) => [
         table(entries, { key: ({ key }) => key, empty: "No entry matches." }, [
           ["Key", ({ key }) => key, "wrap"],
-          [
-            "Value",
-            ({ value, undecodable }) =>
-              undecodable ? [shortened(undecodable.raw), decodingProblem(undecodable)] : shortened(value),
-            "wrap",
-          ],
+          ["Value", valueOf, "wrap"],
           ["Version", ({ version }) => version, "numeric"],
           [
             "Actions",
             ({ key, value, undecodable, version: expect }) => [
-              actionButton(
+              entryButton(
                 "Edit",
                 "put_entry",
                 { name, key, value: value ?? undecodable?.raw ?? "", expect },
-                { fields },
+                fields,
               ),
-              actionButton("Delete", "delete_entry", { name, key, expect }),
+              entryButton("Delete", "delete_entry", { name, key, expect }),
             ],
             "controls",
           ],
         ]),
         footer(
-          actionButton(
+          entryButton(
             "Add entry",
             "put_entry",
             { name, key: "", value: "", expect: 0 },
-            { fields: { key: "Key", ...fields } },
+            { key: "Key", ...fields },
           ),
 
           range.after && button("First page", () => setParams({ after: "" }), { key: "first" }),

@@ -13,7 +13,6 @@ import { splitReason } from "./highlight.js";
  * @property {State} look
  * @property {string} word
  * @property {boolean} isOpen
- * @property {number} made Its attempts so far. `attempts` also counts one that it is waiting for.
  * @property {number | null} start When its first known attempt began or failed, in Unix seconds.
  * @property {number | null} end
  */
@@ -74,7 +73,6 @@ function describe(step) {
     look,
     word,
     isOpen,
-    made: step.attempts - (state === "next" || (look === "retrying" && !step.child) ? 1 : 0),
     traceback: step.traceback ?? (failed_attempts.at(-1)?.[3] || null),
     start: times.length ? Math.min(...times) : null,
     end: times.length ? Math.max(...times) : null,
@@ -94,9 +92,15 @@ export function stoppedStep(run) {
   return stepsOf(run).find(({ position }) => position === run.stopped_at);
 }
 
+/** Return the step that waits for its next attempt after the run's last error, if any. @param {RunDetail} run */
+export function retriedStep(run) {
+  const retried = stepsOf(run).filter(({ look }) => run.backoff && look === "retrying");
+  return retried.find(({ position }) => position === run.backoff?.position) ?? retried.at(0);
+}
+
 /** Return the step with this key, or else the one that a person most likely looks for. @param {RunDetail} run @param {string} key */
 export function chosenStep(run, key) {
   const steps = stepsOf(run);
   const given = steps.find((step) => step.key === key);
-  return given ?? stoppedStep(run) ?? steps.find(({ isOpen }) => isOpen) ?? steps.at(-1);
+  return given ?? stoppedStep(run) ?? retriedStep(run) ?? steps.find(({ isOpen }) => isOpen) ?? steps.at(-1);
 }

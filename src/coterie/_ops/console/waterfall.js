@@ -156,13 +156,14 @@ function cells(step, values, scale) {
 
 /** @param {Step} step */
 function attempts(step) {
-  const { made } = step;
+  const made = step.attempts_made;
   if (made < 2) return made > 0 && !isWait(step) && faint(made);
   return h("span.retrying", {}, icon("retrying"), ` ${number(made)}`, h("span.unseen", {}, " attempts"));
 }
 
 /** @param {Step} step @param {StepValues | undefined} values */
-function outcome({ error, isOpen, word, failed_attempts }, values) {
+function outcome({ error, isOpen, word, note, failed_attempts }, values) {
+  if (note) return faint(`${word}: it ${note}`);
   const lastError = error ?? (isOpen && failed_attempts.at(-1)?.[2]);
   if (lastError) return highlightError(lastError);
   const result = values?.result;

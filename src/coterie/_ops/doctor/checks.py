@@ -2,9 +2,11 @@
 
 from shlex import quote
 from typing import Literal, NamedTuple
+from urllib.parse import quote_plus
 
 import msgspec
 
+from coterie._core.effects.stalls import StalledWork
 from coterie._core.telemetry.logs import redact
 
 Urgency = Literal["critical", "warning", "healing"]
@@ -28,6 +30,8 @@ class DoctorCheck(NamedTuple):
     """Whether a few `failures` are normal and should not be reported."""
     logger: str = ""
     """The logger whose exceptions this check covers, so that they are not reported twice."""
+    link: str = ""
+    """The address in the console, with `{0}` as in `command`. By default, the first subject in `area`."""
 
 
 class Finding(msgspec.Struct, frozen=True, kw_only=True):
@@ -44,6 +48,8 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
     """The nodes, runs, lock, schedule or error groups that the finding is about."""
     symptoms: tuple[Finding, ...] = ()
     """The other findings that this finding explains."""
+    link: str = ""
+    """The address in the console that shows more, unless that is the first subject on the page of `area`."""
 
 
 class DoctorChecks(dict[str, DoctorCheck]):
@@ -62,10 +68,21 @@ class DoctorChecks(dict[str, DoctorCheck]):
                 *_arguments(subjects), **{k: quote(str(v)) for k, v in words.items()}
             ),
             subjects=subjects,
+            link=known.link.format(*map(quote_plus, subjects)),
         )
 
 
-def command_of(arguments: tuple[str, ...]) -> str:
+_LINKS = {"runs": "runs?run={}", "topics": "topics?topic={}", "actors": "actors?type={}"}
+"""By the first word of a command, the address in the console that shows its last argument."""
+
+
+def pointing_to(work: StalledWork, finding: Finding) -> Finding:
+    """Return a finding with the command and the link that show `work`."""
+    link = _LINKS.get(work.command[0], "errors").format(quote_plus(work.command[-1]))
+    return msgspec.structs.replace(finding, command=_command_of(work.command), link=link)
+
+
+def _command_of(arguments: tuple[str, ...]) -> str:
     """Return the `coterie` command with these arguments. Its options must come before `TARGET`."""
     target = arguments.index("TARGET") + 1
     return " ".join(("coterie", *arguments[:target], *_arguments(arguments[target:])))
@@ -144,17 +161,19 @@ CHECKS = DoctorChecks({
     "schedule_blocked": DoctorCheck(
         "warning", "schedules", "coterie runs show TARGET {0}",
         "The schedule starts nothing until that run ends. Once it counts as hung, its page says where it is.",
+        link="runs?run={0}",
     ),
     "runs_failing": DoctorCheck(
         "warning", "workflows", "coterie runs count TARGET --status=failed --task={name}",
         "These runs stay failed. The command groups them by error, and says what you can do.",
         causes=(*ENGINE_DOWN, "engine_was_away", "engine_slow"),
-        failures=("workflow", "runs of"), logger="coterie.workflows",
+        failures=("workflow", "runs of"), logger="coterie.workflows", link="runs?status=failed&task={0}",
     ),
     "runs_unresolved": DoctorCheck(
         "warning", "workflows", "coterie runs count TARGET --status=failed --task={name}",
         "Their work was never done. Retry them with `coterie runs retry`, or give them up with "
         "`coterie runs delete`.",
+        link="runs?status=failed&task={0}",
     ),
     "long_history": DoctorCheck(
         "warning", "workflows", "coterie runs show TARGET {0}",
@@ -166,7 +185,7 @@ CHECKS = DoctorChecks({
         "Inputs in those chunks have failed with an error that the app does not declare. The batch continues "
         "without them: correct the cause, and map them again.",
         causes=(*ENGINE_DOWN, "engine_was_away", "engine_slow"),
-        failures=("batch", "chunks of a batch of"), logger="coterie.workflows",
+        failures=("batch", "chunks of a batch of"), logger="coterie.workflows", link="runs?task={0}",
     ),
     "engine_was_away": DoctorCheck(
         "warning", "engine", "coterie logs errors TARGET",
@@ -212,6 +231,7 @@ CHECKS = DoctorChecks({
     "worker_silent": DoctorCheck(
         "warning", "workflows", "celery worker",
         "Its main process hangs, so the tasks that it has taken wait. Kill it, and start it again.",
+        link="workers",
     ),
     "node_not_ready": DoctorCheck(
         "warning", "nodes", "coterie status TARGET",
@@ -236,6 +256,7 @@ CHECKS = DoctorChecks({
     "parked_workflows": DoctorCheck(
         "warning", "workflows", "coterie runs show TARGET {0}",
         "A parked run neither continues nor undoes its steps until you act. The command says how.",
+        link="runs?status=parked",
     ),
     "long_wait": DoctorCheck(
         "warning", "workflows", "coterie runs show TARGET RUN",
@@ -246,10 +267,12 @@ CHECKS = DoctorChecks({
     "all_paused": DoctorCheck(
         "warning", "workflows", "coterie queues resume TARGET --all",
         "No run begins or continues, and no schedule ticks, until you resume them.",
+        link="queues",
     ),
     "queue_paused": DoctorCheck(
         "warning", "workflows", "coterie queues resume TARGET {0}",
         "Its runs wait until you resume it.",
+        link="queues",
     ),
     "queue_unserved": DoctorCheck(
         "warning", "workflows", "coterie run TARGET --queues=QUEUE",
@@ -297,12 +320,13 @@ CHECKS = DoctorChecks({
         "New runs and other messages stay in the table coterie_outbox until a node relays them; none is "
         "lost. Check that a node is running and can connect to your database, and that no open transaction "
         "has locked that table.",
-        causes=(*ENGINE_DOWN, "blocking_transaction"),
+        causes=(*ENGINE_DOWN, "blocking_transaction"), link="errors",
     ),
     "outbox_stuck": DoctorCheck(
         "warning", "workflows", "DELETE FROM coterie_outbox WHERE id = {0};",
         "It holds up the later rows for the same run or key, and is retried repeatedly. Remove the cause, "
         "or discard the row with this SQL in your database.",
+        link="errors",
     ),
     "parked_ticks": DoctorCheck(
         "warning", "schedules", "coterie schedules unpark TARGET {0} {tick}",
@@ -378,6 +402,7 @@ CHECKS = DoctorChecks({
         "warning", "errors", "coterie logs level TARGET",
         "The log has gaps, because whatever reads standard error is too slow. Calls are not delayed, and "
         "errors are still counted.",
+        link="errors",
     ),
     "node_suspected": DoctorCheck(
         "healing", "nodes", "coterie status TARGET",

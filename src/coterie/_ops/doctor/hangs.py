@@ -11,7 +11,7 @@ from coterie._core.effects.stalls import Stall, StalledWork
 
 from ..admin.text import listed, span
 from ..reports.health import Health
-from .checks import CHECKS, Finding, command_of
+from .checks import CHECKS, Finding, pointing_to
 
 
 class BlockedSchedule(NamedTuple):
@@ -41,7 +41,7 @@ def hung_code(health: Mapping[Member, Health], now: float) -> Iterator[Finding]:
         nodes = sorted({hang.node for hang in hangs if hang.needs_restart})
         if nodes:
             summary += f". It cannot be interrupted: to end it, kill and restart {listed(nodes)}"
-        found = replace(CHECKS.finding("code_hangs", summary, waits_for), command=command_of(oldest.command))
+        found = pointing_to(oldest, CHECKS.finding("code_hangs", summary, waits_for))
         is_urgent = any(hang.holds_up and hang.is_overdue for hang in hangs)
         yield replace(found, urgency="critical") if is_urgent else found
     if names := sorted(member.name for member, each in health.items() if each.has_only_hung_threads):

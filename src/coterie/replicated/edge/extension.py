@@ -38,6 +38,7 @@ _CHECKS = DoctorChecks(
         "maps",
         "coterie maps edges TARGET",
         "The edge keeps its changes on its own disk, and uploads them once you remove the cause.",
+        link="maps",
     ),
     edge_credential=DoctorCheck(
         "warning",

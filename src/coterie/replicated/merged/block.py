@@ -64,6 +64,7 @@ _CHECKS = DoctorChecks(
         "coterie maps copies TARGET",
         "Writes to eventual and causal maps fail there. Once you remove the cause, it "
         "recovers without a restart.",
+        link="maps",
     ),
     replica_lag=DoctorCheck(
         "warning",
