@@ -146,9 +146,14 @@ export function trackQueries(draw) {
     previous.clear();
   }
   const all = [...queries.values()];
-  const isLoading = all.some(({ options, answer }) => !options.later && !answer.error && !("data" in answer));
+  const isLoading = all.some((query) => !query.options.later && isUnanswered(query));
   if (!isLoading) for (const query of all) if (!query.hasStarted) query.start(PAINT_MS);
 }
+
+/** @param {Query} query */
+const isUnanswered = ({ answer }) => !answer.error && !("data" in answer);
+/** Whether the page has all its answers, also those that come later and may move its parts. */
+export const isComplete = () => !queries.values().some(isUnanswered);
 
 /** Repeat all queries now, because something has changed. */
 export function refresh() {

@@ -2,6 +2,7 @@
 // The browser cannot do that alone, because a page is short until its answers have arrived.
 
 import { find } from "./dom.js";
+import { isComplete } from "./live.js";
 
 /** `linkTop` is where the link stood in the window. @typedef {{ top: number, link?: string | null, linkTop: number }} Place */
 
@@ -40,7 +41,7 @@ function returnToPlace() {
   if (!wanted) return;
   const { top, link, linkTop } = wanted;
   scrollTo(0, top);
-  if (find("[aria-busy]")) return;
+  if (find("[aria-busy]") || !isComplete()) return;
   const anchor = link ? find(`main a[href="${CSS.escape(link)}"]`) : null;
   if (anchor) scrollBy(0, anchor.getBoundingClientRect().top - linkTop); // Rows may have come or gone.
   (anchor ?? find("main"))?.focus({ preventScroll: true });
