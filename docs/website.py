@@ -36,7 +36,7 @@ FILES = (
 _SCAFFOLDING = re.compile(r"^<!-- (test\n.*?^-->|(in|not run:) [^\n]*)\n", re.DOTALL | re.MULTILINE)
 """The comments for tests/docs/test_examples.py."""
 _NOT_SEARCHED = "---\nsearch:\n  exclude: true\n---\n\n"
-"""The front matter of the decisions, which would otherwise push the guides out of the search results."""
+"""The front matter of the pages on design, which would otherwise push the guides out of the search results."""
 
 
 def diagram(source: str, *_: object, **__: object) -> str:
@@ -69,7 +69,7 @@ def build() -> None:
         page.parent.mkdir(parents=True, exist_ok=True)
         shutil.copy2(file, page)
         if page.suffix == ".md":
-            front_matter = _NOT_SEARCHED if file.parent.name == "decisions" else ""
+            front_matter = _NOT_SEARCHED if file.parent.name == "design" else ""
             page.write_text(front_matter + _SCAFFOLDING.sub("", file.read_text()))
     environment = {**os.environ, "PYTHONPATH": str(ROOT / "docs")}  # for `diagram`
     command = [sys.executable, "-m", "zensical", "build", "--strict"]

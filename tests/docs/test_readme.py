@@ -72,28 +72,30 @@ def test_the_workflow_survives_its_node_and_repeats_only_the_open_step(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     [script] = re.findall(r"```sh\n(.*?)```", README, re.DOTALL)
-    start, first, _kill, second, result, _stop = script.splitlines()
+    start, first, second, result = script.splitlines()
     monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=":")
     monkeypatch.setenv("COTERIE_HTTP", "off")
 
     @contextmanager
-    def working(command: str) -> Generator[None]:
-        words, _, comment = command.partition("&   # prints: ")
-        expected = [f"{line}\n" for line in comment.split(", ")]
-        with subprocess.Popen(words.split(), cwd=folder, stdout=subprocess.PIPE, text=True) as node:
+    def working(command: str) -> Generator[subprocess.Popen[str]]:
+        words, _, comment = command.partition("# prints: ")
+        expected = [f"{line}\n" for line in comment.partition(";")[0].split(", ")]
+        with subprocess.Popen(["env", *words.split()], cwd=folder, stdout=subprocess.PIPE, text=True) as node:
             try:
                 assert node.stdout is not None
                 of_steps = (line for line in node.stdout if line.startswith(("charging", "shipping")))
                 assert [next(of_steps) for _ in expected] == expected
-                yield
+                yield node
             finally:
                 node.kill()
 
     run(start, folder)
-    with working(first):
-        pass
-    with working(second):
-        assert run(result, folder) == "parcel for o-1\n"
+    with working(first) as crashing:
+        assert crashing.wait() == -signal.SIGKILL
+    with working(second) as node:
+        node.send_signal(signal.SIGINT)
+        node.communicate()
+    assert run(result, folder) == "parcel for o-1\n"
 
 
 def test_the_simulator_finds_the_seat_that_is_sold_twice(folder: Path) -> None:

@@ -56,7 +56,7 @@ def test_every_command_that_is_shown_exists() -> None:
     found = {
         (str(path.relative_to(ROOT)), f"coterie{words}")
         for path in (ROOT / "README.md", *files)
-        if path.suffix in kinds and "decisions" not in path.parts and path.name != "extension.md"
+        if path.suffix in kinds and path.name != "extension.md"
         for words in shown.findall(path.read_text())
     }
     assert len(found) > 200

@@ -252,7 +252,7 @@ class BlockingSchedule(_Form):
         """Stop starting ticks, on all nodes, until `resume` is called. Runs in progress continue."""
     def resume(self) -> None:
         """Resume the schedule with its next tick."""
-    def trigger(self) -> None:
+    def trigger(self, *, key: str = "") -> None:
         """Start one extra run now, even if the schedule is paused. Does not wait for the run."""
     def unpark(self, tick: float, how: Unparking = "retry") -> None:
         """Resolve a parked tick, identified by its time in seconds since 1970. Does not wait for the run."""
