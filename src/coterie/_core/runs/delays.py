@@ -63,12 +63,13 @@ def put_delay(
     return Put(_prefix(runs, run) + position, encode(StepRecord("delay", encode(attempts), encode(delay))))
 
 
-async def read_delays(runs: Runs, run: RunRecord, *, limit: int) -> list[DelayedStep]:
-    """Return up to `limit` steps of a run that are waiting out a backoff."""
+async def read_delays(runs: Runs, run: RunRecord, *, limit: int = 100) -> list[DelayedStep]:
+    """Return some steps that are waiting out a backoff. The one by whose error the run is found is first."""
     if run.status not in {Status.RUNNING, Status.WAITING}:
         return []
     page = await runs.store.scan(_prefix(runs, run), limit=limit)
-    return [read_delay(runs, entry) for entry in page.entries]
+    delayed = [read_delay(runs, entry) for entry in page.entries]
+    return sorted(delayed, key=lambda each: all(a.error != run.wait.error for a in each.failed_attempts[-1:]))
 
 
 def read_delay(runs: Runs, entry: Entry) -> DelayedStep:

@@ -99,6 +99,8 @@ class RunSet(Synchronous):
     ) -> ChangedRuns:
         """Call `Handle.retry` for the runs. Without a `status`, these are failed, parked and retrying.
 
+        With an `error`, that includes the workflows whose step waits for its next attempt.
+
         Args:
             restart: Start the task or the unfinished steps over, which repeats their effects so far.
             accept_changes: Accept new arguments of recorded steps, and removed fields.

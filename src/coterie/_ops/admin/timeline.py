@@ -88,13 +88,7 @@ async def inspect_run(runs: Runs, path: str) -> Inspection:
     run, records = await read_history(runs, path)
     replayed = replay(definitions_of(app), app._errors, run, records)
     steps = steps_of(run, records, replayed, runs.clock.time(), await _remote_runs(runs, run, records))
-    return Inspection(run, records, replayed, steps, await delayed_steps(runs, run))
-
-
-async def delayed_steps(runs: Runs, run: RunRecord) -> list[DelayedStep]:
-    """Return the steps that wait out a backoff. The one by whose error the run is found comes first."""
-    delayed = await read_delays(runs, run, limit=_MAX_READS)
-    return sorted(delayed, key=lambda each: [run.wait.error] != [a.error for a in each.failed_attempts[-1:]])
+    return Inspection(run, records, replayed, steps, await read_delays(runs, run, limit=_MAX_READS))
 
 
 def attempts_made(run: RunRecord) -> int:
