@@ -17,8 +17,9 @@ import re
 import subprocess
 import sys
 from dataclasses import dataclass
+from importlib.machinery import ModuleSpec, SourceFileLoader
+from importlib.util import module_from_spec
 from pathlib import Path
-from types import ModuleType
 from unittest.mock import patch
 
 import pytest
@@ -76,7 +77,8 @@ def execute(page: Path, block: Example, names: dict[str, object]) -> None:
 def run(page: Path, blocks: list[Example]) -> None:
     """Run `blocks` as one module. A traceback leads to the line of the page."""
     sys.path.insert(0, "")  # A block can import what was saved before.
-    module = ModuleType(f"examples_of_{page.stem.replace('-', '_')}")
+    loader = SourceFileLoader(f"examples_of_{page.stem.replace('-', '_')}", str(page))
+    module = module_from_spec(ModuleSpec(loader.name, loader))  # Without a loader, a traceback warns.
     module.__file__ = str(page)  # A task with `process=True` needs one.
     sys.modules[module.__name__] = module  # Where dataclasses and type hints look names up.
     try:
