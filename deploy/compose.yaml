@@ -1,4 +1,4 @@
-# A web process, two workers and PostgreSQL. See docs/how-to/deployment/compose.md.
+# A web process, two workers and PostgreSQL. See docs/how-to/deployment/deploy.md#docker-compose.
 name: mysite
 
 x-mysite: &mysite

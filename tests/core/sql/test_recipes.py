@@ -103,7 +103,7 @@ async def test_alembic_adds_three_tables_and_leaves_the_engines_schema_alone(dat
         assert changes(connection=connection, include_schemas=True) > added, "the recipe is needed"
         context = Context()
         names = {"context": context, "connection": connection, "target_metadata": metadata}
-        exec(block("how-to/data/alembic.md", "include_name"), names)
+        exec(block("how-to/data/sqlalchemy.md", "include_name"), names)
         assert context.found == added
         metadata.create_all(connection)
         assert compare_metadata(MigrationContext.configure(connection), metadata) == []

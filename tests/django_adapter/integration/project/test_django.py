@@ -409,7 +409,7 @@ def test_the_django_guide_runs(tmp_path: Path) -> None:
     run = partial(subprocess.run, cwd=tmp_path, check=True)
     run([sys.executable, "-m", "django", "startproject", "mysite", "."])
     run([sys.executable, "manage.py", "startapp", "polls"])
-    pages = ("frameworks/django.md", "testing/django.md", "frameworks/django-tasks.md")
+    pages = ("frameworks/django.md", "testing/django.md")
     guides = "".join((ROOT / "docs/how-to" / page).read_text() for page in pages)
     blocks = re.findall(r"^```python\n(.*?)^```$", guides, re.DOTALL | re.MULTILINE)
     for block in blocks:

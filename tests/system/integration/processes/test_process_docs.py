@@ -16,7 +16,7 @@ pytestmark = pytest.mark.ci
 
 ROOT = Path(__file__).parents[4]
 PAGE = (ROOT / "docs/reference/cli.md").read_text()
-ENGINES = (ROOT / "docs/how-to/deployment/change-engine.md").read_text()
+ENGINES = (ROOT / "docs/how-to/deployment/engines.md").read_text()
 # What differs from run to run. Everything else must be as printed.
 VARYING = (
     (r"127\.0\.0\.1:\d+", "127.0.0.1:PORT"),
