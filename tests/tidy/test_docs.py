@@ -14,16 +14,77 @@ from coterie._ops.cli.extensions import WORDS
 from coterie._ops.cli.main import _cli
 
 ROOT = Path(__file__).parents[2]
-PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), ROOT / "examples/README.md"])
-LINK = re.compile(r"\[[^\]]*\]\((?!https?:)([^)#\s]+)(?:#[^)]*)?\)")
+PAGES = sorted(
+    [
+        *ROOT.glob("*.md"),
+        *ROOT.glob("docs/**/*.md"),
+        *ROOT.glob("examples/**/README.md"),
+        ROOT / "deploy/README.md",
+    ]
+)
+LINK = re.compile(r"\[[^\]]*\]\((?!https?:)([^)#\s]*)(?:#([^)]*))?\)")
+CODE = re.compile(r"^ *```.*?^ *```$|<!-- test\n.*?^-->$", re.DOTALL | re.MULTILINE)
+
+
+def without_code(page: Path) -> str:
+    return CODE.sub("", page.read_text())
+
+
+def has_anchor(page: Path, anchor: str) -> bool:
+    """Return whether a heading has this anchor, or an entry of the API reference includes this name."""
+    text = without_code(page)
+    headings = re.findall(r"^#+ (.*)$", text, re.MULTILINE)
+    if anchor in {re.sub(r"[^\w -]", "", heading).lower().replace(" ", "-") for heading in headings}:
+        return True
+    return any(f"{anchor}.".startswith(f"{name}.") for name in re.findall(r"^::: (\S+)", text, re.MULTILINE))
+
+
+def leads_somewhere(target: Path, anchor: str) -> bool:
+    return target.exists() and (not anchor or has_anchor(target, anchor))
 
 
 def test_links_lead_somewhere() -> None:
     assert not [
-        f"{page.relative_to(ROOT)}: {link}"
+        f"{page.relative_to(ROOT)}: {path}#{anchor}"
         for page in PAGES
-        for link in LINK.findall(page.read_text())
-        if not (page.parent / link).exists()
+        for path, anchor in LINK.findall(page.read_text())
+        if not leads_somewhere(page.parent / path if path else page, anchor)
+    ]
+
+
+def test_links_from_errors_alerts_and_the_console_lead_somewhere() -> None:
+    files = [path for top in ("src", "deploy") for path in (ROOT / top).rglob("*") if path.is_file()]
+    links = [
+        (file, path, anchor)
+        for file in files
+        if file.suffix != ".pyc"
+        for path, anchor in re.findall(
+            r"\b(docs/[\w/-]+\.md)(?:#([\w-]+))?", file.read_text(errors="replace")
+        )
+    ]
+    assert len(links) > 30
+    assert not [
+        f"{file.relative_to(ROOT)}: {path}#{anchor}"
+        for file, path, anchor in links
+        if not leads_somewhere(ROOT / path, anchor)
+    ]
+
+
+def test_only_the_changelog_and_the_guide_to_upgrading_name_releases() -> None:
+    """A number such as 0.5 counts as a release, unless it has a unit, is code, or fills a cell of a table."""
+    minors = "|".join(map(str, range(1, int(coterie.__version__.split(".")[1]) + 1)))
+    release = re.compile(rf"(?<![\w.])0\.(?:{minors})(?:\.\d+)?(?!\.?\d)")
+    not_a_release = re.compile(
+        r"<!-- generated.*?<!-- end -->|`[^`]*`|\|[ *-]*\d+\.\d+[ *]*(?=\|)"
+        r"|\d\.\d+\s(?:[mµ]?s|seconds|[kMG]B|%|times|of)(?!\w)",
+        re.DOTALL,
+    )
+    assert not [
+        f"{page.relative_to(ROOT)}: {line}"
+        for page in PAGES
+        if page.name not in {"CHANGELOG.md", "upgrade-coterie.md"}
+        for line in not_a_release.sub("", without_code(page)).splitlines()
+        if release.search(line)
     ]
 
 
