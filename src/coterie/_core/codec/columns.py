@@ -7,7 +7,7 @@ apply that to a column.
 
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from itertools import batched, chain, islice, repeat
+from itertools import chain, islice, repeat
 from typing import Any
 
 import msgspec
@@ -44,7 +44,8 @@ def replace_each(values: Iterable[Any], replacer_of: ReplacerOf) -> list[Any] | 
     """Return a column with the substitutes for its objects, or None if there are none."""
     result: list[Any] = []
     has_changed = False
-    for batch in batched(values, _BATCH, strict=False):
+    rest = iter(values)
+    while batch := list(islice(rest, _BATCH)):  # `batched` would allocate a whole batch for each column.
         first = len(result)
         result += batch
         for cls, places, objects in by_class(batch):
