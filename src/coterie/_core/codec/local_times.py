@@ -37,11 +37,14 @@ def is_local(value: object) -> bool:
 
 
 class LocalTimes:
-    """Finds and rewrites the local times in values. `hook` is the `enc_hook` of their encoder."""
+    """Finds and rewrites the local times in values.
 
-    def __init__(self, hook: Callable[[Any], object]) -> None:
+    `hook` is the `enc_hook` of their encoder. `quick_hook` gives the same times, without checking the value.
+    """
+
+    def __init__(self, hook: Callable[[Any], object], quick_hook: Callable[[Any], object]) -> None:
         self._hook = hook
-        self._to_json = msgspec.json.Encoder(enc_hook=hook).encode
+        self._to_json = msgspec.json.Encoder(enc_hook=quick_hook).encode
 
     def may_be_in(self, value: object, encoded: bytes) -> bool:
         """Rule out most values without visiting their parts in Python."""
