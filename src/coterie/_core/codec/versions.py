@@ -12,7 +12,7 @@ import msgspec
 
 from .descriptions import UNSET_KEY, parts
 from .unknown import Find, field_finder
-from .values import UNENCODABLE, UNREADABLE, Codec, encode_hook
+from .values import ENCODER, UNENCODABLE, UNREADABLE, Codec, encode_hook
 
 _NEAR = 8
 """How many neighbouring list elements are searched for the previous state of a changed element."""
@@ -40,7 +40,7 @@ class UnknownFields:
         if places:
             places.pop(key, None)
         try:
-            if self._codec.encode(value) == stored:
+            if _is_all_in(stored, value) or self._codec.encode(value) == stored:
                 return
             if self._find is ...:
                 self._find = field_finder(self._codec.info, trust_validators=False)
@@ -63,8 +63,8 @@ class UnknownFields:
         if not self._codec.has_objects:
             return written
         try:
-            known = self._codec.encode(self._codec.read(stored))
-            if known == stored:
+            value = self._codec.read(stored)
+            if _is_all_in(stored, value) or (known := self._codec.encode(value)) == stored:
                 return written
             return _encode(self._merge(_decode(stored), _decode(known), _decode(written)))
         except (*UNREADABLE, *UNENCODABLE):
@@ -104,6 +104,11 @@ class UnknownFields:
                 whole = next((each for each in (old[at], *old) if _covers(each, known[at])), None)
             merged.append(item if at is None or whole is None else self._merge(whole, known[at], item))
         return merged
+
+
+def _is_all_in(stored: bytes, value: object) -> bool:
+    """Return True only if `value` has all that is in `stored`. It spares most values a codec's checks."""
+    return ENCODER.encode(value) == stored
 
 
 def _tags(codec: Codec[Any]) -> list[tuple[str, object]]:
