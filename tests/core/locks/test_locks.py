@@ -148,11 +148,54 @@ async def test_many_waiters_enqueue_a_few_at_a_time_and_share_scans(place: Place
         await asyncio.sleep(0.1)
         flaky.stalled = set()
         await asyncio.sleep(0.1)
-        assert flaky.calls.count("watch") == 100
+        assert flaky.calls.count("watch") == 1
         assert flaky.calls.count("scan") < 20
     await asyncio.gather(*crowd)
     assert served == sorted(set(served))
     assert len(served) == 100
+
+
+@in_memory
+async def test_a_long_queue_keeps_its_order_across_nodes_while_waiters_give_up(place: Place) -> None:
+    nodes = [await place.node(name, lease_s=60.0) for name in "ab"]
+    served: list[int] = []
+
+    async def work(number: int) -> None:
+        async with lock:
+            served.append(number)
+            await asyncio.sleep(0.05 if number % 7 == 0 else 0.001)
+            assert served[-1] == number
+
+    tasks = []
+    async with on(nodes[0]), lock:
+        for number in range(40):
+            tasks.append(start(nodes[number % 5 // 3], lambda number=number: work(number)))
+            await place.until_queued(number + 2)
+        for task in tasks[::4]:
+            task.cancel()
+        await place.until_queued(31)
+    await asyncio.gather(*(task for number, task in enumerate(tasks) if number % 4))
+    assert served == [number for number in range(40) if number % 4]
+
+
+@in_memory
+async def test_forced_releases_take_effect_at_once_in_a_long_queue_of_one_node(place: Place) -> None:
+    node = await place.node(lease_s=60.0)
+    async with on(node):
+        lease = await lock.acquire()
+        waiting = []
+        for number in range(20):
+            waiting.append(start(node, lock.acquire))
+            await place.until_queued(number + 2)
+        removed = (await place.locks()).locks[0].waiters[-2]
+        await release_lock(await place.operator(), "x", token=removed.token)
+        await lock.release(lease)
+        for task in waiting[:-2]:
+            await asyncio.wait_for(task, 5)
+            await release_lock(await place.operator(), "x")
+        with pytest.raises(LeaseLost, match="released by force"):
+            await asyncio.wait_for(waiting[-2], 5)
+        await lock.release(await asyncio.wait_for(waiting[-1], 5))
 
 
 @in_memory

@@ -22,6 +22,7 @@ SCENARIOS: list[Callable[..., object]] = [
     locks.test_tokens_rise_with_each_holder,
     locks.test_many_nodes_take_turns_in_the_order_of_asking,
     locks.test_a_newcomer_does_not_overtake_who_waits,
+    locks.test_a_long_queue_keeps_its_order_across_nodes_while_waiters_give_up,
     locks.test_waiters_watch_and_do_not_poll,
     locks.test_waits_are_bounded_and_leave_nothing_behind,
     locks.test_a_dead_holder_is_followed_when_its_lease_ends,

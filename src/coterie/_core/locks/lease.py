@@ -52,6 +52,8 @@ class Lease:
         self._occupants: Occupants = Occupants()
         self._fence = fence
         self._ended = asyncio.Event()
+        self._handed_over = asyncio.Event()
+        """Set once a release has deleted the entry, if other requests may be waiting."""
         self._loop = asyncio.get_running_loop()
         self._on_lost: list[Callable[[], None]] = []
 

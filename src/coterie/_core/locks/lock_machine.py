@@ -74,7 +74,7 @@ class Removed(msgspec.Struct, frozen=True):
 
 def decide(queue: Iterable[Queued], id_: str) -> Granted | Waiting | Removed:
     """Return whether the request `id_` holds the lock, and if not, what it waits for."""
-    ordered = _ordered(queue)
+    ordered = in_order(queue)
     index = next((n for n, each in enumerate(ordered) if each.id == id_), None)
     if index is None:
         return Removed()
@@ -90,11 +90,12 @@ def decide(queue: Iterable[Queued], id_: str) -> Granted | Waiting | Removed:
 
 def holders(queue: Iterable[Queued]) -> list[Queued]:
     """Return the requests that hold the lock, in queue order."""
-    ordered = _ordered(queue)
+    ordered = in_order(queue)
     return [each for each in ordered if isinstance(decide(ordered, each.id), Granted)]
 
 
-def _ordered(queue: Iterable[Queued]) -> list[Queued]:
+def in_order(queue: Iterable[Queued]) -> list[Queued]:
+    """Return the requests in the order in which they have joined the queue."""
     return sorted(queue, key=lambda each: each.version)
 
 
