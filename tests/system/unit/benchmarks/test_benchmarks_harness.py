@@ -11,6 +11,7 @@ from benchmarks import __main__ as command
 from benchmarks._harness import PREVIOUS, Goal, Sample, compare, percentile, take_turns
 from benchmarks.events import nexmark
 from benchmarks.events._nexmark_events import QUERIES, generate
+from benchmarks.work._feature_table import FEATURES, QUICK_SCALE
 
 ROOT = Path(__file__).resolve().parents[4]
 
@@ -131,3 +132,15 @@ def test_the_books_of_the_soak_balance_after_each_fault() -> None:
     medians = {row["part"]: row["median"] for row in json.loads(done.stdout)}
     assert medians["answered"] > 0
     assert (done.returncode, medians.get("books that are off")) == (0, 0), medians
+
+
+@pytest.mark.nightly
+@pytest.mark.servers("postgres", "valkey")
+def test_each_feature_is_measured_through_each_of_its_interfaces_in_both_sizes() -> None:
+    command = [sys.executable, "-m", "benchmarks.work.features", "--quick", "--json"]
+    done = subprocess.run(command, cwd=ROOT, stdout=subprocess.PIPE, text=True, check=True)
+    medians = {(row["part"], row["name"]): row["median"] for row in json.loads(done.stdout)}
+    for feature in FEATURES:
+        for size in (feature.small, feature.small * QUICK_SCALE):
+            for way in feature.interfaces:
+                assert medians[feature.title(size), way.name] > 0
