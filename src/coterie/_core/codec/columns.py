@@ -1,11 +1,10 @@
 """Visits the parts of a value a class at a time, instead of an object at a time.
 
 A large value has many objects of few classes. Its *columns* are sequences such as the items of all its lists,
-or one field of all its records of a class. Python decides once what a class needs, and `map`, `zip` and `set`
-apply that to a column.
+or the fields of all its records of a class. Python decides once what a class needs, and applies that to a
+whole column.
 """
 
-from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from itertools import chain, islice, repeat
 from typing import Any
@@ -27,15 +26,13 @@ flattened = chain.from_iterable
 
 def by_class(values: Column) -> Iterator[tuple[Any, Sequence[int], Column]]:
     """Yield each class in a column that is not `PLAIN`, with the indexes of its objects, and the objects."""
-    classes = set(map(type, values))
-    if classes <= PLAIN:
+    if len(set(map(type, values))) == 1 and type(values[0]) not in PLAIN:
+        yield type(values[0]), range(len(values)), values
         return
-    if len(classes) == 1:
-        yield classes.pop(), range(len(values)), values
-        return
-    places = defaultdict[type, list[int]](list)
-    for at in [at for at, cls in enumerate(map(type, values)) if cls not in PLAIN]:
-        places[type(values[at])].append(at)
+    places: dict[type, list[int]] = {}
+    for at, cls in enumerate(map(type, values)):
+        if cls not in PLAIN:
+            places.setdefault(cls, []).append(at)
     for cls, own in places.items():
         yield cls, own, list(map(values.__getitem__, own))
 
@@ -48,6 +45,8 @@ def replace_each(values: Iterable[Any], replacer_of: ReplacerOf) -> list[Any] | 
     while batch := list(islice(rest, _BATCH)):  # `batched` would allocate a whole batch for each column.
         first = len(result)
         result += batch
+        if PLAIN.issuperset(map(type, batch)):
+            continue
         for cls, places, objects in by_class(batch):
             replace = replacer_of(cls)
             if replace is None or (substitutes := replace(objects)) is None:
@@ -71,8 +70,15 @@ def values_in(mappings: Iterable[Any]) -> Iterator[Any]:
     return flattened([each.values() for each in mappings])
 
 
-def field_columns(records: Column, names: Iterable[str]) -> list[Column]:
-    """Return what the encoder sees in the fields `names`, which are all the fields of some records."""
+def field_values(record: object, names: Iterable[str]) -> list[object]:
+    """Return what the encoder sees in the fields `names`, which are all the fields of `record`."""
+    if isinstance(record, msgspec.Struct):
+        return list(msgspec.structs.astuple(record))
+    return [getattr(record, name, msgspec.UNSET) for name in names]
+
+
+def fields_in(records: Column, names: Sequence[str]) -> list[object]:
+    """Return the `field_values` of some records of one class, one record after the other."""
     if isinstance(records[0], msgspec.Struct):
-        return list(zip(*map(msgspec.structs.astuple, records), strict=False))
-    return [list(map(getattr, records, repeat(name), repeat(msgspec.UNSET))) for name in names]
+        return list(flattened(map(msgspec.structs.astuple, records)))
+    return [getattr(record, name, msgspec.UNSET) for record in records for name in names]

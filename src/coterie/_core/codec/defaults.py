@@ -6,13 +6,16 @@ Pydantic writes all fields.
 """
 
 import dataclasses
-from functools import lru_cache, partial
+from collections.abc import Collection
+from contextlib import suppress
+from functools import lru_cache
+from itertools import repeat
 from typing import Any, get_origin
 
 import msgspec
 from msgspec import inspect
 
-from .columns import Column, Replacer, field_columns, flattened, regrouped, replace_each, values_in
+from .columns import PLAIN, field_values
 from .descriptions import described, fields_of, parts
 
 
@@ -29,79 +32,62 @@ def _omits(info: object) -> bool:
     return bool((get_origin(info.cls) or info.cls).__struct_config__.omit_defaults)
 
 
-def with_explicit_defaults(value: object) -> Any:
+def with_explicit_defaults(value: Any, may_be_plain: bool = True) -> Any:
     """Return a substitute for `value` that encodes to the same shape, but with all fields present."""
     cls: Any = type(value)
-    complete = _completer_of(cls)
-    substitutes = complete and complete((value,))
-    return substitutes[0] if substitutes else value
+    if cls in PLAIN:
+        return value
+    if (found := _struct_without_defaults(cls)) is not None:
+        twin, names, nested, never_none = found
+        if not nested and getattr(value, "__dict__", {}).keys() >= names:
+            return value
+        held = field_values(value, twin.__struct_fields__)
+        for at in nested:
+            held[at] = with_explicit_defaults(held[at])
+        for at in never_none:  # With `note: str = None`, a reader would reject the default, so leave it out.
+            held[at] = msgspec.UNSET if held[at] is None else held[at]
+        return twin(*held)
+    is_mapping = isinstance(value, (dict, frozendict))
+    if may_be_plain and (is_mapping or (cls is list and value and type(value[0]) is dict)):
+        # Fast path: a round trip shows that it holds only plain data much sooner than walking it.
+        with suppress(OverflowError, TypeError, ValueError, msgspec.DecodeError):
+            if msgspec.msgpack.decode(msgspec.msgpack.encode(value)) == value:
+                return value
+    if is_mapping:
+        return dict(zip(_write_each(value, False), _write_each(value.values(), False), strict=True))
+    if isinstance(value, (list, tuple, set, frozenset)):
+        return _write_each(value, may_be_plain)
+    return value
+
+
+def _write_each(values: Collection[object], may_be_plain: bool) -> tuple[object, ...]:
+    is_flat = PLAIN.issuperset(map(type, values))
+    return tuple(values if is_flat else map(with_explicit_defaults, values, repeat(may_be_plain)))
 
 
 @lru_cache(maxsize=1024)
-def _completer_of(cls: Any) -> Replacer | None:
-    if issubclass(cls, msgspec.Struct) or dataclasses.is_dataclass(cls):
-        return _RecordCompleter(cls).complete
-    if issubclass(cls, (dict, frozendict)):
-        return partial(_complete_mappings, may_stay=cls is dict)
-    if issubclass(cls, (list, tuple, set, frozenset)):
-        return partial(_complete_collections, may_stay=cls in {list, tuple})
-    return None
+def _struct_without_defaults(cls: type) -> tuple[type[msgspec.Struct], set[str], list[int], list[int]] | None:
+    """Return a Struct type that encodes like `cls` but has no defaults. None if `cls` is not a record.
 
-
-def _complete_collections(collections: Column, *, may_stay: bool) -> Column | None:
-    items = replace_each(flattened(collections), _completer_of)
-    if items is None and may_stay:
+    `cls` must be a Struct or a dataclass. The result also has the field names, the indexes of the fields
+    whose values may themselves omit defaults, and the indexes of the fields that default to None although
+    their type does not allow None.
+    """
+    form: dict[str, Any] = {}
+    if issubclass(cls, msgspec.Struct):
+        names = list(cls.__struct_fields__)
+        form = {name: getattr(cls.__struct_config__, name) for name in ("tag", "tag_field", "array_like")}
+        form["rename"] = dict(zip(names, cls.__struct_encode_fields__, strict=True))
+    elif dataclasses.is_dataclass(cls):
+        names = [field.name for field in dataclasses.fields(cls)]
+    else:
         return None
-    return list(map(tuple, regrouped(items or flattened(collections), collections)))
-
-
-def _complete_mappings(mappings: Column, *, may_stay: bool) -> Column | None:
-    keys = replace_each(flattened(mappings), _completer_of)
-    values = replace_each(values_in(mappings), _completer_of)
-    if keys is None and values is None and may_stay:
-        return None
-    items = zip(keys or flattened(mappings), values or values_in(mappings), strict=True)
-    return list(map(dict, regrouped(items, mappings)))
-
-
-class _RecordCompleter:
-    """Replaces the instances of a Struct or a dataclass by those of a Struct that has no defaults."""
-
-    def __init__(self, cls: type[Any]) -> None:
-        form: dict[str, Any] = {}
-        if issubclass(cls, msgspec.Struct):
-            names = list(cls.__struct_fields__)
-            form = {name: getattr(cls.__struct_config__, name) for name in ("tag", "tag_field", "array_like")}
-            form["rename"] = dict(zip(names, cls.__struct_encode_fields__, strict=True))
-        else:
-            names = [field.name for field in dataclasses.fields(cls)]
-        fields = {field.name: field for field in fields_of(described(cls))}
-        # With `eq=False`, instances are hashable and can be dict keys.
-        self._twin = msgspec.defstruct(cls.__name__, names, eq=False, **form)
-        self._names = frozenset(names)
-        self._nested = [
-            at for at, name in enumerate(names) if name not in fields or may_omit(fields[name].type)
-        ]
-        """The indexes of the fields whose values may themselves omit defaults."""
-        self._never_none = [
-            at
-            for at, name in enumerate(names)
-            if name in fields and _has_wrong_none(fields[name]) and not form.get("array_like")
-        ]
-        """The indexes of the fields that default to None, although their type does not allow None."""
-
-    def complete(self, records: Column) -> Column | None:
-        names = self._names
-        are_whole = [not self._nested and getattr(each, "__dict__", {}).keys() >= names for each in records]
-        if all(are_whole):
-            return None
-        columns = field_columns(records, self._twin.__struct_fields__)
-        for at in self._nested:
-            columns[at] = replace_each(columns[at], _completer_of) or columns[at]
-        for at in self._never_none:  # With `note: str = None`, a reader would reject the default.
-            columns[at] = [msgspec.UNSET if held is None else held for held in columns[at]]
-        twins = zip(are_whole, records, map(self._twin, *columns, strict=False), strict=True)
-        return [record if is_whole else twin for is_whole, record, twin in twins]
+    fields = {field.name: field for field in fields_of(described(cls))}
+    # With `eq=False`, instances are hashable and can be dict keys.
+    twin = msgspec.defstruct(cls.__name__, names, eq=False, **form)
+    nested = [at for at, name in enumerate(names) if name not in fields or may_omit(fields[name].type)]
+    never_none = [at for at, name in enumerate(names) if name in fields and _has_wrong_none(fields[name])]
+    return twin, set(names), nested, [] if form.get("array_like") else never_none
 
 
 def _has_wrong_none(field: inspect.Field) -> bool:

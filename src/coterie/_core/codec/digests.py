@@ -9,13 +9,23 @@ import inspect
 from collections.abc import Callable, Iterable
 from contextvars import ContextVar
 from functools import lru_cache, partial
-from itertools import compress, repeat
+from itertools import compress, count
 from types import FunctionType
 from typing import Any, get_origin
 
 import msgspec
 
-from .columns import PLAIN, Column, Replacer, field_columns, flattened, regrouped, replace_each, values_in
+from .columns import (
+    PLAIN,
+    Column,
+    Replacer,
+    field_values,
+    fields_in,
+    flattened,
+    regrouped,
+    replace_each,
+    values_in,
+)
 from .descriptions import is_model
 from .foreign import scalar_type, to_scalar
 from .unknown import field_place
@@ -77,9 +87,7 @@ def _reducer_of(cls: Any) -> Replacer | None:
         return partial(_reduce_models, varying)
     is_named_tuple = issubclass(cls, tuple) and hasattr(cls, "_fields")
     if is_named_tuple or issubclass(cls, msgspec.Struct) or dataclasses.is_dataclass(cls):
-        info = _described(cls)
-        is_array = issubclass(cls, tuple) or getattr(info, "array_like", False)
-        return partial(_reduce_to_arrays if is_array else _reduce_to_maps, info)
+        return _RecordReducer(cls).reduce
     if issubclass(cls, (dict, frozendict)):
         return partial(_reduce_mappings, may_stay=cls is dict)
     if issubclass(cls, (list, tuple)):
@@ -132,40 +140,49 @@ def _dump_without_defaults(model: Any, varying: set[str]) -> object:
     return dump
 
 
-def _reduce_to_maps(info: Any, records: Column) -> Column:
-    names = [field.encode_name for field in info.fields]
-    columns = field_columns(records, (field.name for field in info.fields))
-    omitted = {}
-    for at, field in enumerate(info.fields):
-        if not field.required:
-            omitted[field.encode_name] = are_defaults = _are_fixed_defaults(field, columns[at])
-            # A default need not be encodable.
-            columns[at] = [
-                None if each else held for each, held in zip(are_defaults, columns[at], strict=True)
-            ]
-        columns[at] = replace_each(columns[at], _reducer_of) or columns[at]
-    if getattr(info, "tag", None) is not None:
-        names.append(info.tag_field)
-        columns.append([info.tag] * len(records))
-    rows = zip(*columns, strict=False) if columns else [()] * len(records)
-    reduced = list(map(dict, map(zip, repeat(names), rows, strict=False)))
-    for name, are_defaults in omitted.items():
-        for each in compress(reduced, are_defaults):
-            del each[name]
-    return reduced
+class _RecordReducer:
+    """Turns the records of one class into dicts or lists, as they are encoded, but without their defaults."""
 
+    def __init__(self, cls: type) -> None:
+        info = _described(cls)
+        self._names = [field.name for field in info.fields]
+        self._keys = [field.encode_name for field in info.fields]
+        self._optional = [
+            (at, field)
+            for at, field in enumerate(info.fields)
+            if not field.required and not _varies(field.default_factory)
+        ]
+        self._tag = {} if getattr(info, "tag", None) is None else {info.tag_field: info.tag}
+        self._is_array = issubclass(cls, tuple) or getattr(info, "array_like", False)
 
-def _reduce_to_arrays(info: Any, records: Column) -> Column:
-    tag = () if getattr(info, "tag", None) is None else (info.tag,)
-    columns = field_columns(records, (field.name for field in info.fields))
-    defaults = list(map(_are_fixed_defaults, info.fields, columns, strict=True))
-    rows = []
-    for at in range(len(records)):
-        size = len(columns)
-        while size and defaults[size - 1][at]:
-            size -= 1
-        rows.append([*tag, *(column[at] for column in columns[:size])])
-    return _reduce_sequences(rows, may_stay=True) or rows
+    def reduce(self, records: Column) -> Column:
+        width = len(self._names)
+        held = fields_in(records, self._names)
+        omitted = [
+            place
+            for at, field in self._optional
+            for place in compress(count(at, width), _are_defaults(field, held[at::width]))
+        ]
+        if self._is_array:
+            return self._arrays(held, set(omitted), len(records))
+        for place in omitted:  # A default need not be encodable.
+            held[place] = None
+        rest = iter(replace_each(held, _reducer_of) or held)
+        reduced = [dict(zip(self._keys, rest, strict=False), **self._tag) for _ in records]
+        for place in omitted:
+            del reduced[place // width][self._keys[place % width]]
+        return reduced
+
+    def _arrays(self, held: list[object], omitted: set[int], records: int) -> Column:
+        width = len(self._names)
+        rows = []
+        for number in range(records):
+            first = number * width
+            end = first + width
+            while end > first and end - 1 in omitted:
+                end -= 1
+            rows.append([*self._tag.values(), *held[first:end]])
+        return _reduce_sequences(rows, may_stay=True) or rows
 
 
 def _record_defaults(value: Any, names: dict[str, bool]) -> None:
@@ -181,7 +198,7 @@ def _record_defaults(value: Any, names: dict[str, bool]) -> None:
     elif isinstance(value, msgspec.Struct) or dataclasses.is_dataclass(value):
         cls: Any = type(value)
         info = _described(cls)
-        inside = list(flattened(field_columns((value,), (field.name for field in info.fields))))
+        inside = field_values(value, (field.name for field in info.fields))
         defaults = [_are_defaults(each, [held])[0] for each, held in zip(info.fields, inside, strict=True)]
         if getattr(info, "array_like", False):
             first = 0 if info.tag is None else 1
@@ -210,20 +227,18 @@ def _varies(factory: object) -> bool:
     return callable(factory) and not isinstance(get_origin(factory) or factory, type)
 
 
-def _are_fixed_defaults(field: msgspec.inspect.Field, column: Column) -> list[bool]:
-    if field.required or _varies(field.default_factory):
-        return [False] * len(column)
-    return _are_defaults(field, column)
-
-
 def _are_defaults(field: msgspec.inspect.Field, column: Column) -> list[bool]:
     factory: Any = field.default_factory
     default = field.default if factory is msgspec.NODEFAULT else factory()
     kind = type(default)
     # The reader gets the same value for `numpy.int64(0)` as for 0.
-    if foreign := set(filter(scalar_type, set(map(type, column)) - PLAIN - {kind})):
-        column = [to_scalar(held) if type(held) in foreign else held for held in column]
-    return [type(held) is kind and bool(held == default) for held in column]
+    held = (
+        to_scalar(each) if type(each) is not kind and _is_foreign(type(each)) else each for each in column
+    )
+    return [type(each) is kind and bool(each == default) for each in held]
+
+
+_is_foreign: Callable[[Any], object] = lru_cache(maxsize=1024)(scalar_type)
 
 
 @lru_cache(maxsize=1024)

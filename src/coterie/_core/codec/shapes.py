@@ -3,13 +3,13 @@
 import dataclasses
 from collections import deque
 from collections.abc import Callable, Iterable
-from functools import lru_cache
+from functools import lru_cache, partial
 from itertools import islice
 from typing import Any
 
 import msgspec
 
-from .columns import PLAIN, Column, by_class, field_columns, flattened, values_in
+from .columns import PLAIN, Column, by_class, fields_in, flattened, values_in
 from .descriptions import is_model
 
 MAX_OWN_DEPTH = 200
@@ -32,11 +32,10 @@ def classes_in(value: object, max_depth: int) -> set[type] | None:
     level: Column = (value,)
     room = _QUICK_ITEMS
     for _ in range(max_depth + 2):
-        below: list[object] = []
-        groups = list(by_class(level))
-        if not groups:
+        if PLAIN.issuperset(map(type, level)):
             return found
-        for cls, _, objects in groups:
+        below: list[object] = []
+        for cls, _, objects in by_class(level):
             found.add(cls)
             if (read := reader_of(cls)) is not None:
                 below += islice(read(objects), room - len(below))
@@ -91,7 +90,7 @@ def reader_of(cls: type) -> Callable[[Column], Iterable[object]] | None:
         return lambda structs: flattened(map(msgspec.structs.astuple, structs))
     if dataclasses.is_dataclass(cls):
         names = [each.name for each in dataclasses.fields(cls)]
-        return lambda records: flattened(field_columns(records, names))
+        return partial(fields_in, names=names)
     if is_model(cls):
         names = [name for name, each in getattr(cls, "model_fields", {}).items() if not each.exclude]
         return lambda models: flattened(map(vars(each).get, names) for each in models)

@@ -80,7 +80,7 @@ def _summary(queue: LockQueueState, now: float) -> LockSummary:
     "locks release --force",
     title="Take the {kind} {name} from its holder?",
     consequence="The holder finds out within a third of its lease, and may keep working until then. "
-    "What it writes with fence=lease is refused from now on; nothing else is.",
+    "Only its writes inside the lock's block, or with fence=lease, are refused from now on.",
     done="The {kind} {name} was released.",
     danger="whoever holds the {kind} {name!r} may keep working, and would overlap with the next holder. "
     "The locks of a dead node become free by themselves when its lease ends",

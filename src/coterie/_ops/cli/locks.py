@@ -38,6 +38,6 @@ def release(taken: list[Holder], given: SimpleNamespace) -> None:
     echo(
         click.style("warning: ", fg="yellow", bold=True)
         + "the former holder notices within a third of its lease, and may keep working until then. Only "
-        "its writes with fence=lease are refused from now on.",
+        "its writes inside the lock's block, or with fence=lease, are refused from now on.",
         err=True,
     )
