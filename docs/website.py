@@ -36,7 +36,7 @@ FILES = (
 _SCAFFOLDING = re.compile(r"^<!-- (test\n.*?^-->|(in|not run:) [^\n]*)\n", re.DOTALL | re.MULTILINE)
 """The comments for tests/docs/test_examples.py."""
 _NOT_SEARCHED = "---\nsearch:\n  exclude: true\n---\n\n"
-"""The front matter of the pages on design, which would otherwise push the guides out of the search results."""
+"""The front matter of the design pages, which would otherwise push the guides out of the search results."""
 
 
 def diagram(source: str, *_: object, **__: object) -> str:

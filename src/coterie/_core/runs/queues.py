@@ -230,6 +230,11 @@ def run_queues_of(app: Declarations) -> Mapping[str, Queue]:
     return declared
 
 
+def needs_keys(queue: Queue | None) -> bool:
+    """Return whether the runs in a queue must have keys."""
+    return queue is not None and queue._needs_keys
+
+
 def served_as(queue: str) -> str:
     """Return the name by which the setting `queues` selects the runs of `queue`, which may be empty."""
     if queue in {"", TICKS.name}:

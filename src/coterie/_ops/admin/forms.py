@@ -10,6 +10,7 @@ from coterie._core.codec import Codec, fields_of
 from coterie._core.codec.descriptions import DICTS, LISTS, described, is_model, portable_type
 from coterie._core.codec.foreign import scalar_type
 from coterie._core.kernel.runtime import Runtime
+from coterie._core.runs.queues import needs_keys
 from coterie._core.runs.ready_queues import EXTERNAL
 from coterie._core.tasks.signals import Signal
 from coterie._core.tasks.updates import Update
@@ -90,7 +91,7 @@ async def run_forms(runtime: Runtime) -> RunForms:
         newest = find_workflow(app, name)._definition
         summary = inspect.cleandoc(newest.function.__doc__ or "").partition("\n\n")[0]
         queue = newest.queue
-        needs_key = queue is not None and queue._needs_keys
+        needs_key = needs_keys(queue)
         starts.append(Form(name, summary, form_of(newest.arguments), queue is not None, needs_key))
     signals = [
         Form(name, "", form_of(signal._codec))
