@@ -5,6 +5,7 @@ import pytest
 from coterie._core.cluster.leases import StoreLease
 from coterie._core.ports.store import Put
 from coterie._core.runs.writer import RunWriter
+from coterie._core.worker.backoffs import Backoffs
 from coterie._core.worker.rescuer import Rescuer
 
 from .switches import safeguard
@@ -48,3 +49,4 @@ def never_ask(patch: pytest.MonkeyPatch) -> None:
     """A node that has lost a run wakes from a sleep or a pause, and starts the next attempt or step."""
     patch.setattr(RunWriter, "check_owned", await_nothing)
     patch.setattr(RunWriter, "delete", await_nothing)  # A backoff ends with a fenced delete, which asks too.
+    patch.setattr(Backoffs, "_show", await_nothing)  # So does the commit that clears the step's error.

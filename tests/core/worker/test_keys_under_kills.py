@@ -143,13 +143,17 @@ async def test_runs_that_release_their_share_never_exceed_it_and_keep_their_key(
     queue = app.queue("syncs", concurrency=3, per_key=1, release_while_waiting=True)
     working: list[str] = []
     peaks: list[int] = []
+    has_filled = asyncio.Event()
     order = defaultdict[str, list[int]](list)
 
     async def work(key: str, number: int) -> None:
         order[key].append(number)
         working.append(key)
         peaks.append(len(working))
+        if len(working) == 3:
+            has_filled.set()
         try:
+            await has_filled.wait()  # Otherwise a slow machine may never have three at once.
             await asyncio.sleep(0.02)
         finally:
             working.remove(key)
