@@ -122,6 +122,7 @@ def test_the_transactions_that_a_task_calls_commit_once_in_a_real_worker(tmp_pat
     assert site.books() == ["awaited 1", "blocking 1", "called 1", "done 1"]
 
 
+@pytest.mark.nightly
 def test_celerys_commands_work(tmp_path: Path) -> None:
     site = Site(tmp_path)
     site.manage("migrate")

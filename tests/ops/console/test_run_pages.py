@@ -26,7 +26,7 @@ from console_lab import (
 )
 from playwright.sync_api import Browser, Locator, Page, Route, expect
 
-pytestmark = [pytest.mark.ci, pytest.mark.servers("browser")]
+pytestmark = [pytest.mark.nightly, pytest.mark.servers("browser")]
 
 PARKED = "#runs?run=ingest/contract-88.pdf"
 

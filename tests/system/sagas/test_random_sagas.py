@@ -41,8 +41,11 @@ def test_random_workflows_keep_the_rules_in_a_queue_whose_shares_they_release() 
 
 
 @pytest.mark.servers("postgres")
-async def test_random_workflows_keep_the_rules_on_postgres() -> None:
-    programs = [draw(FIRST - 1 - number) for number in range(40)]
+@pytest.mark.parametrize(
+    "numbers", [range(20), pytest.param(range(20, 60), marks=pytest.mark.nightly)], ids=len
+)
+async def test_random_workflows_keep_the_rules_on_postgres(numbers: range) -> None:
+    programs = [draw(FIRST - 1 - number) for number in numbers]
     trial = Trial(Cluster(shop, bank, nodes=1, lease_s=30, engine=servers.postgres_url()), tick_s=0.05)
     verdicts = await trial.run(programs)
     assert [
