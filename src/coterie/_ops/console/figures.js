@@ -6,12 +6,12 @@ import { filtered } from "./filters.js";
 import { capitalize, duration, moment, nameOfRun, number, sum } from "./format.js";
 import { highlightError, splitReason } from "./highlight.js";
 import { live } from "./live.js";
-import { address } from "./route.js";
+import { address, currentView } from "./route.js";
 import { about } from "./session.js";
 import { alarm, badge, faint, footer, icon, link, loaded, meter, panel, row, table } from "./widgets.js";
 
 /** @import { Api, CountRunsArguments as RunFilter, Status, TaskFigures } from "coterie-api" */
-/** @import { Params } from "./route.js" */
+/** @import { Params, currentView } from "./route.js" */
 
 /** How many of the largest groups are shown. The action of each costs a search and a replay. */
 const MAX_GROUPS = 10;
@@ -29,7 +29,7 @@ const STATUSES = [
 ];
 const ALWAYS_SHOWN = ["queued", "running", "failed", "done"];
 
-const runOverview = () => live("run_overview", {}, { everyS: 4, later: true });
+const runOverview = () => live("run_overview", {}, { everyS: 4, later: currentView() !== "queues" });
 /** @param {number} n @param {boolean} isEstimate */
 const roughly = (n, isEstimate) => (isEstimate ? "≈ " : "") + number(n);
 

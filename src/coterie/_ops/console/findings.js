@@ -37,7 +37,7 @@ function linkOf({ area, link, subjects }) {
 
 /** Other views need it only for the numbers in the menu. */
 export const diagnosis = () =>
-  live("doctor", {}, { everyS: currentView() === "health" ? 3 : 10, later: true });
+  live("doctor", {}, currentView() === "health" ? { everyS: 3 } : { everyS: 10, later: true });
 /** @param {Finding} finding */
 export const isUrgent = (finding) => finding.urgency !== "healing";
 /** @param {Finding} finding */

@@ -7,7 +7,7 @@ import { count, duration, number, sum } from "./format.js";
 import { limitsButton } from "./limits.js";
 import { live } from "./live.js";
 import { keyPanels } from "./queue_keys.js";
-import { address, param } from "./route.js";
+import { address, currentView, param } from "./route.js";
 import { cli } from "./session.js";
 import { alarm, badge, faint, footer, heading, link, loaded, meter, panel, pick, table } from "./widgets.js";
 import { missingWorkers } from "./workers.js";
@@ -30,7 +30,7 @@ const LABELS = {
   per_key_per_s: "Starts per second and key",
 };
 
-const queueList = () => live("list_queues", {}, { everyS: 4, later: true });
+const queueList = () => live("list_queues", {}, { everyS: 4, later: currentView() !== "queues" });
 
 export function pauseBanner() {
   if (!queueList().data?.all_paused) return null;

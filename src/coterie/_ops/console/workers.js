@@ -4,10 +4,11 @@ import { h } from "./dom.js";
 import { duration, number, sum } from "./format.js";
 import { live } from "./live.js";
 import { nodesPanel } from "./nodes.js";
+import { currentView } from "./route.js";
 import { suggested } from "./session.js";
 import { alarm, badge, heading, loaded, notice, panel, row, table } from "./widgets.js";
 
-const workerList = () => live("list_workers", {}, { everyS: 4, later: true });
+const workerList = () => live("list_workers", {}, { everyS: 4, later: currentView() !== "workers" });
 
 export function workers() {
   const all = workerList().data?.workers;
