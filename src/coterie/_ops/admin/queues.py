@@ -289,10 +289,10 @@ async def set_queue(
 
     Options:
         --concurrency: How many runs may be active in the whole cluster.
-        --per-key: How many of them may have the same key.
+        --per-key: How many runs of one key may be active.
         --per-node: How many runs one node may work on.
         --per-s: How many runs may start each second.
-        --per-key-per-s: How many of them may have the same key.
+        --per-key-per-s: How many runs of one key may start each second.
         --unset: Go back to the code for this limit, such as per_node; can be repeated.
         --reset: Go back to the limits in the code.
 
