@@ -23,7 +23,7 @@ RESULTS = FOLDER / "results"
 PACKAGES = ("coterie", "msgspec", "uvloop", "uvicorn", "fastapi", "aiohttp", "grpcio", "Pyro5")
 
 EXAMPLES = """examples:
-  python -m benchmarks                     all, about an hour
+  python -m benchmarks                     all; this takes hours
   python -m benchmarks shop workflows      the whole shop, and the steps of workflows
   python -m benchmarks http --quick        a first look
   python -m benchmarks --json > all.json   for machines; the tables are left out
