@@ -150,10 +150,14 @@ install_promtool() {
   ln -sf ../prometheus/usr/bin/promtool ../prometheus/usr/bin/prometheus "$BIN"
 }
 
+# Cassandra's driver has no wheel, and needs libev to compile.
+install_libev() {
+  [ -f /usr/include/ev.h ] || apt_install "ev.h=gcc libev-dev"
+}
+
 # install_server NAME: a program that `python -m lab` knows, with its client library.
 install_server() {
-  # Cassandra's driver has no wheel, and needs libev to compile.
-  [[ $1 != cassandra || -f /usr/include/ev.h ]] || apt_install "ev.h=gcc libev-dev"
+  [ "$1" != cassandra ] || install_libev
   PIP_CONSTRAINT=constraints.txt "$BIN/python" -m lab install "$1"
 }
 
@@ -240,6 +244,7 @@ install_peers() {
 
 # The tools of `make dist`, in an environment without Coterie.
 install_release_tools() {
+  install_libev
   "$PYTHON" -m venv --clear "$VENV/release"
   pip_install "$VENV/release" -c constraints.txt uv pytest pytest-asyncio pytest-timeout
   conda_install "$VENV/release/conda" actionlint=1.7
