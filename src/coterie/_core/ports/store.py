@@ -316,10 +316,7 @@ def validate_commit(commit: Commit, guarantees: StoreGuarantees) -> None:
     total = len(keys) + len(ranges)
     max_keys = max_keys_of(guarantees, bulk=commit.bulk)
     if total > max_keys:
-        raise TooLarge(
-            f"a commit must have at most {max_keys} keys, got {total}",
-            hint="a key that is read and also written counts twice; split the work into several commits",
-        )
+        raise TooLarge(f"a commit must have at most {max_keys} keys, got {total}")
 
 
 def max_keys_of(guarantees: StoreGuarantees, *, bulk: bool) -> int:
