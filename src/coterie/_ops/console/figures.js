@@ -11,7 +11,7 @@ import { about } from "./session.js";
 import { alarm, badge, faint, footer, icon, link, loaded, meter, panel, row, table } from "./widgets.js";
 
 /** @import { Api, CountRunsArguments as RunFilter, Status, TaskFigures } from "coterie-api" */
-/** @import { Params, currentView } from "./route.js" */
+/** @import { Params } from "./route.js" */
 
 /** How many of the largest groups are shown. The action of each costs a search and a replay. */
 const MAX_GROUPS = 10;
