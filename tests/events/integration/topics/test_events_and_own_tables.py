@@ -93,14 +93,14 @@ async def test_a_handler_commits_once_although_answers_are_lost(
 
 
 async def moves_once(urls: Urls, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Two further relays run beside the leader's, and every third commit of a batch loses its answer."""
+    """Two further relays run beside the leader's, and every other batch loses the answer to its commit."""
     shop, commits, commit = Events(urls), [0], relay.Draft.commit
     events = [f"{'ab'[n % 2]}{n:03}" for n in range(60)]
 
     async def losing(self: Any, *args: Any, **kwargs: Any) -> int:
         version = await commit(self, *args, **kwargs)
-        commits[0] += 1
-        if commits[0] % 3 == 0 and self.outgoing:
+        commits[0] += bool(self.outgoing)
+        if commits[0] % 2 == 1 and self.outgoing:
             raise Unavailable("the answer was lost", outcome=Outcome.UNKNOWN)
         return version
 
