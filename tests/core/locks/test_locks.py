@@ -1,6 +1,7 @@
 """Locks: one holder, in the order of asking, fenced, lost truthfully, and left behind by nobody."""
 
 import asyncio
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from typing import Any
 
@@ -9,7 +10,7 @@ import pytest
 from coordination_place import LEASE_S, Place, app, in_memory, numbers, on, start, until
 from virtual import virtual
 
-from coterie import CoterieError, Lease, deadline
+from coterie import App, CoterieError, Lease, deadline
 from coterie._core.ports.guarantees import Consistency
 from coterie._core.ports.store import Commit, Fence
 from coterie._ops.admin.locks import release_lock
@@ -25,6 +26,7 @@ from coterie.errors import (
     Unavailable,
     Unsupported,
 )
+from coterie.testing import Cluster
 
 lock = app.lock("x")
 
@@ -349,6 +351,35 @@ async def test_the_body_is_cancelled_when_the_lease_is_lost(place: Place) -> Non
         place.flaky["a"].cut = False
         async with lock:
             pass
+
+
+@virtual
+async def test_a_block_is_left_on_the_node_that_granted_the_lock() -> None:
+    shop = App("shop")
+    is_inside = asyncio.Event()
+
+    async def hold() -> None:
+        async with shop.lock("restock"):
+            is_inside.set()
+            await asyncio.Event().wait()
+
+    async with Cluster(shop, nodes=2) as cluster:
+        holder = asyncio.create_task(hold())
+        await is_inside.wait()
+        await cluster.stop(0)  # The handles now lead to the other node.
+        with pytest.raises(LeaseLost):
+            await holder
+
+
+def test_a_thread_that_leaves_a_lock_learns_that_its_node_has_closed() -> None:
+    shop = App("shop")
+    with (
+        Cluster(shop, nodes=2).sync as cluster,
+        ThreadPoolExecutor(1) as other,
+        pytest.raises((LeaseLost, NotRunning)),
+        shop.sync.lock("restock"),
+    ):
+        other.submit(cluster.stop, 0).result()
 
 
 @in_memory

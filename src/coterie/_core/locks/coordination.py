@@ -1,7 +1,6 @@
 """The per-node state of locks and elections, including which task holds which lock."""
 
 import asyncio
-from contextlib import AsyncExitStack
 from functools import partial
 from typing import Literal
 from weakref import WeakKeyDictionary
@@ -21,7 +20,7 @@ from ..ports.context import current
 from ..ports.entropy import Entropy
 from ..ports.store import Store
 from .lease import Lease
-from .queueing import LockQueues, QueueSpec, held
+from .queueing import LockQueues, QueueSpec
 from .sections import begin_section
 
 NEEDS = Requirement(what="coordination (locks, elections, schedules)", several_keys=True)
@@ -122,22 +121,6 @@ class Coordination:
         owner.leases.append((spec, lease))
         return lease
 
-    async def enter(self, spec: QueueSpec, wait_s: WaitTime, *, for_thread: bool) -> Lease:
-        """Acquire a lock for an `async with` block in this task. Use `leave` to exit the block."""
-        lease = await self.acquire(spec, wait_s, for_thread=for_thread)
-        body = AsyncExitStack()
-        await body.enter_async_context(held(self.queues, spec, lease))
-        self._owner().bodies.append((spec, body))
-        return lease
-
-    def leave(self, spec: QueueSpec) -> AsyncExitStack:
-        """Remove and return the exit stack of this task's innermost `async with` block on the lock."""
-        bodies = self._owner().bodies
-        for index in range(len(bodies) - 1, -1, -1):
-            if bodies[index][0] == spec:
-                return bodies.pop(index)[1]
-        raise InvalidArgument(f"this task does not hold {spec}")
-
     async def release(self) -> None:
         """Release this node's locks, except those with a thread inside, which are left to expire."""
         await self.queues.node_leases.release()
@@ -159,12 +142,11 @@ class Coordination:
 class _Owner:
     """An asyncio task's identity as a lock owner, and the locks that the task holds."""
 
-    __slots__ = ("bodies", "leases", "name")
+    __slots__ = ("leases", "name")
 
     def __init__(self, name: str) -> None:
         self.name = name
         self.leases: list[tuple[QueueSpec, Lease]] = []
-        self.bodies: list[tuple[QueueSpec, AsyncExitStack]] = []
 
 
 def bound() -> Coordination:

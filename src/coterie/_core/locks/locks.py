@@ -5,8 +5,8 @@ from datetime import timedelta
 from types import TracebackType
 from typing import TYPE_CHECKING
 
+from ..concurrency.open_blocks import enter_block, leave_block
 from ..concurrency.synchronous import Synchronous, sync_types
-from ..concurrency.synchronous.forwarding import leave_block
 from ..concurrency.synchronous.portal import calling_thread
 from ..concurrency.synchronous.transactions import is_in_transaction
 from ..errors import InvalidArgument
@@ -15,7 +15,7 @@ from .coordination import WaitTime, bound
 from .lease import Lease
 from .lock_machine import Mode
 from .names import checked_name
-from .queueing import QueueSpec
+from .queueing import QueueSpec, held
 from .sections import end_section
 
 _MAX_PERMITS = 500
@@ -67,12 +67,17 @@ class Lockable(Synchronous):
 
     async def __aenter__(self) -> Lease:
         self._refuse_in_transaction()
-        return await bound().enter(self._spec, self._wait_s, for_thread=calling_thread(self) is not None)
+        coordination = bound()
+        for_thread = calling_thread(self) is not None
+        lease = await coordination.acquire(self._spec, self._wait_s, for_thread=for_thread)
+        return await enter_block(self, held(coordination.queues, self._spec, lease))
 
     async def __aexit__(
         self, exc_type: type[BaseException] | None, exc: BaseException | None, tb: TracebackType | None
     ) -> None:
-        block = leave_block(self) or bound().leave(self._spec)
+        block = leave_block(self)
+        if block is None:
+            raise InvalidArgument(f"this task does not hold {self._spec}")
         await block.__aexit__(exc_type, exc, tb)
 
     async def acquire(self) -> Lease:

@@ -9,11 +9,12 @@ from collections.abc import AsyncGenerator, Awaitable, Callable
 from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager, suppress
 from contextvars import ContextVar
-from typing import Any, NamedTuple
+from typing import Any
 
 from ...errors import NotRunning
 from ...ports.context import CURRENT
 from ..background import cancel_and_wait
+from ..open_blocks import enter_block
 from ..threads import OCCUPIED, Occupants, ProgramThreads
 from .presence import Presence, attached
 
@@ -133,32 +134,9 @@ async def forward_items[T](
         await cancel_and_wait([producing])
 
 
-class _Block(NamedTuple):
-    """An `async with` block that `task` has entered through `enter_block`."""
-
-    manager: object
-    task: object
-    holding: AbstractAsyncContextManager[Any]
-
-
-_BLOCKS: ContextVar[tuple[_Block, ...]] = ContextVar("coterie_forwarded_blocks", default=())
-
-
-async def enter_block[T](presence: Presence, manager: AbstractAsyncContextManager[T]) -> T:
+async def forward_block[T](presence: Presence, manager: AbstractAsyncContextManager[T]) -> T:
     """Like `forward`, for `manager.__aenter__`. If the manager cancels its block, the caller is cancelled."""
-    holding = _holding(presence, manager)
-    value = await holding.__aenter__()
-    _BLOCKS.set((*_BLOCKS.get(), _Block(manager, asyncio.current_task(), holding)))
-    return value
-
-
-def leave_block(manager: object) -> AbstractAsyncContextManager[Any] | None:
-    """Return what to exit in place of `manager`, if this task has entered it with `enter_block`."""
-    blocks = _BLOCKS.get()
-    if not blocks or blocks[-1].manager is not manager or blocks[-1].task is not asyncio.current_task():
-        return None
-    _BLOCKS.set(blocks[:-1])
-    return blocks[-1].holding
+    return await enter_block(manager, _holding(presence, manager))
 
 
 @asynccontextmanager

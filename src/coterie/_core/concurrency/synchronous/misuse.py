@@ -8,7 +8,7 @@ from types import CodeType
 from typing import Any, Protocol, cast
 
 from ...errors import InvalidArgument
-from .forwarding import enter_block, forward, forward_items
+from .forwarding import forward, forward_block, forward_items
 from .portal import has_loop
 from .presence import Presence
 
@@ -65,7 +65,7 @@ def require_event_loop[F: Callable[..., Any]](method: F, presence: Presence | No
         if app.is_at_hand() or hasattr(method, _NEEDS_NO_NODE):
             return method(self, *args, **kwargs)
         if method.__name__ == "__aenter__":
-            return enter_block(app, cast("Any", self))
+            return forward_block(app, cast("Any", self))
         return forward(app, partial(method, self, *args, **kwargs))
 
     return cast("F", checked)

@@ -26,6 +26,7 @@ from ..threads import ProgramThreads
 
 _POLL_S = 0.1
 """How often the thread and the task each check whether the other side is gone."""
+_CLOSED = "the node or the connection that this thread was using has been closed"
 
 _per_thread = threading.local()
 
@@ -155,6 +156,8 @@ class Portal:
         """Exit a context manager that was entered with `enter`. Return whether it suppresses `error`."""
 
         async def leave() -> bool:
+            if manager not in self._held:  # The node has closed, and `_end` has left the block.
+                raise NotRunning(_CLOSED)
             self._held.remove(manager)
             # Pass on the cancellation, so that a lock that caused it can turn it into an error.
             seen = self._cancelled or error
@@ -188,7 +191,7 @@ class Portal:
             self.loop.call_soon_threadsafe(self._interrupt, request)
             raise
         if not request.reply.done():
-            raise NotRunning("the node or the connection that this thread was using has been closed")
+            raise NotRunning(_CLOSED)
         return request.reply.result()
 
     # Methods that run on the event loop.
