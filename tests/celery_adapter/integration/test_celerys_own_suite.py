@@ -10,7 +10,7 @@ import pytest
 from lab import servers as lab
 from requirements import not_tested
 
-pytestmark = [pytest.mark.nightly, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.nightly, pytest.mark.servers("valkey"), pytest.mark.timeout(1800)]
 
 SUITE = Path(sys.prefix, "celery-tests")
 SHARDS = 6

@@ -3,7 +3,7 @@
 import asyncio
 
 import pytest
-from etcd_tools import create, engine_at
+from engines.integration.etcd.etcd_tools import create, engine_at
 from lab import servers as lab
 from lab.conformance.store.fixture import Replay
 

@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from engines.integration.etcd.etcd_tools import engine_at
 from etcd_holder import acquire, write
-from etcd_tools import engine_at
 from lab import servers as lab
 
 from coterie.errors import Conflict

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 from core.runs.real_nodes import running
-from etcd_tools import engine_at, reclaim_space
+from engines.integration.etcd.etcd_tools import engine_at, reclaim_space
 from google.protobuf.message import Message
 from lab import servers as lab
 from system.drills.on_call import findings

@@ -4,7 +4,7 @@ import asyncio
 import socket
 
 import pytest
-from etcd_tools import create, engine_at
+from engines.integration.etcd.etcd_tools import create, engine_at
 from lab import servers as lab
 
 from coterie._core.ports import Durability

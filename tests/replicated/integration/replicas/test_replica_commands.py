@@ -155,6 +155,7 @@ def test_a_copy_wins_against_newer_disks_of_nodes(shell: Shell, monkeypatch: pyt
     shell.fill()
     stop(node)
     shell("data copy", COPY)
+    shell("data reset-engine", "--yes")  # The copy has marked its source as moved.
     node = shell.node("a")
     shell("maps delete", "carts", "ada")
     shell("maps put", "likes", "1", "100")
