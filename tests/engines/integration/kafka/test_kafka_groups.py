@@ -181,14 +181,23 @@ async def test_a_cursor_that_0_4_has_not_rewritten_wins(cluster: lab.Cluster, tm
     assert await billing.run_until(5) == [5]
 
 
-async def test_a_private_group_of_0_3_is_refused_until_0_4_has_adopted_it(
+async def test_a_private_group_of_0_3_continues_as_kafkas_group(cluster: lab.Cluster, tmp_path: Path) -> None:
+    owner = await with_numbers(cluster, 5)
+    billing = Billing(owner, tmp_path)
+    await billing.write_cursor_of_0_3(3, native=False)
+    assert await billing.run_until(4) == [3, 4]
+    await owner.send(5)
+    assert await billing.run_until(5) == [5]
+
+
+async def test_a_private_group_of_0_3_joins_an_existing_group_only_if_0_4_has_adopted_it(
     cluster: lab.Cluster, tmp_path: Path
 ) -> None:
     owner = await with_numbers(cluster, 5)
     billing = Billing(owner, tmp_path)
     await billing.write_cursor_of_0_3(3, native=False)
     await owner.reset(1)
-    with pytest.raises(InvalidConfiguration, match=r"last ran on Coterie 0\.3.*install Coterie 0\.4"):
+    with pytest.raises(InvalidConfiguration, match=r"already has a group.*start=\{0: 3\}"):
         await billing.run_until(4)
     assert await owner.offset() == 1
 
