@@ -11,6 +11,7 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
+from operator import methodcaller
 from pathlib import PurePath
 
 _log = logging.getLogger("coterie")
@@ -32,10 +33,9 @@ def is_own_module(name: str) -> bool:
 
 def names_of(app: object, is_wanted: Callable[[str], bool]) -> Iterator[tuple[str, str]]:
     """Yield the module and the name of each global variable that holds `app`, in the wanted modules."""
-    for module_name, module in sys.modules.copy().items():
-        if is_wanted(module_name):
-            variables = list(getattr(module, "__dict__", {}).items())
-            yield from ((module_name, name) for name, value in variables if value is app)
+    for module in filter(is_wanted, list(sys.modules)):
+        variables = list(getattr(sys.modules.get(module), "__dict__", {}).items())
+        yield from [(module, name) for name, value in variables if value is app]
 
 
 def import_lazy_modules_until(is_found: Callable[[], object], likely_module: str) -> None:
@@ -44,9 +44,9 @@ def import_lazy_modules_until(is_found: Callable[[], object], likely_module: str
     The package of `likely_module` comes first. Others follow, because a class may be defined in another
     package than the one that offers it, as `csv.Error` is.
     """
-    likely = _package_of(likely_module)
-    for is_wanted in (likely.__eq__, _OUR_PACKAGE.__ne__):
-        for name in _lazy_modules(is_wanted):
+    likely = {_package_of(likely_module)}
+    for select in (likely.intersection, _not_ours):
+        for name in _lazy_modules(select):
             with suppress(Exception):  # Nobody may ever use that module.
                 importlib.import_module(name)
             if is_found():
@@ -55,7 +55,7 @@ def import_lazy_modules_until(is_found: Callable[[], object], likely_module: str
 
 def import_lazy_modules_of_program(app: object) -> None:
     """Import the program's own modules that some `lazy import` has named. Libraries stay lazy."""
-    for name in _lazy_modules(partial(_is_of_program, app)):
+    for name in _lazy_modules(partial(_of_program, app)):
         try:
             importlib.import_module(name)
         except ImportError as error:
@@ -64,12 +64,12 @@ def import_lazy_modules_of_program(app: object) -> None:
                 _log.warning("the lazily imported module %s could not be loaded: %s", name, error)
 
 
-def _lazy_modules(is_wanted: Callable[[str], bool]) -> Iterator[str]:
-    """Yield the pending modules of the wanted packages, and those that become pending meanwhile."""
+def _lazy_modules(select: Callable[[set[str]], set[str]]) -> Iterator[str]:
+    """Yield the pending modules of the selected packages, and those that become pending meanwhile."""
     seen = set[str]()
     while names := sys.lazy_modules - seen:
         seen |= names
-        packages = set(filter(is_wanted, set(map(_package_of, names))))
+        packages = select(set(map(_package_of, names)))
         yield from sorted(name for name in names if _package_of(name) in packages)
 
 
@@ -77,14 +77,23 @@ def _package_of(module: str) -> str:
     return module.partition(".")[0]
 
 
-def _is_of_program(app: object, package: str) -> bool:
-    """Return whether a top-level package is not installed, or else is the one that holds the app."""
-    if package in sys.stdlib_module_names or package in {_OUR_PACKAGE, "__main__"}:
-        return False
-    spec = importlib.util.find_spec(package)
-    if spec is None:
-        return False
-    places = spec.submodule_search_locations or [spec.origin or ""]
-    if not any(map(is_installed, places)):
-        return True
-    return any(names_of(app, lambda name: _package_of(name) == package))
+def _not_ours(packages: set[str]) -> set[str]:
+    return packages - {_OUR_PACKAGE}
+
+
+def _of_program(app: object, packages: set[str]) -> set[str]:
+    """Return the top-level packages that are not installed, and any installed one that holds the app."""
+    own = set[str]()
+    installed = set[str]()
+    for package in _not_ours(packages) - sys.stdlib_module_names - {"__main__"}:
+        spec = importlib.util.find_spec(package)
+        if spec is None:
+            continue
+        if any(map(is_installed, spec.submodule_search_locations or [spec.origin or ""])):
+            installed.add(package)
+        else:
+            own.add(package)
+    # Each start of a node gets here, and a program may have thousands of modules. So they get one quick pass.
+    candidates = names_of(app, methodcaller("startswith", tuple(installed)))
+    holders = {_package_of(module) for module, _ in candidates}
+    return own | (installed & holders)
