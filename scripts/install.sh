@@ -105,7 +105,8 @@ install_system_packages() {
 
 # Java for Kafka, MariaDB for own tables, and the programs that read the files in deploy/.
 install_more_system_packages() {
-  apt_install java=default-jre-headless mvn=maven mariadbd=mariadb-server-core systemd-analyze=systemd curl=curl
+  apt_install java=default-jre-headless mvn=maven mariadbd=mariadb-server-core my_print_defaults=mariadb-client-core \
+    systemd-analyze=systemd curl=curl
 }
 
 # It reads deploy/compose.yaml, and needs no Docker engine for that.
