@@ -329,9 +329,9 @@ def test_a_copy_of_the_site_works_after_loading_a_dump(
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize(("keep_runs_s", "success_days"), [("", 1), ("604800", 7)])
+@pytest.mark.parametrize(("keep_runs_s", "success_days", "failure_days"), [("", 1, 180), ("604800", 7, 7)])
 def test_only_a_success_with_a_random_id_expires_after_a_day(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, keep_runs_s: str, success_days: int
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, keep_runs_s: str, success_days: int, failure_days: int
 ) -> None:
     if keep_runs_s:
         monkeypatch.setenv("COTERIE_KEEP_RUNS_S", keep_runs_s)
@@ -339,7 +339,7 @@ def test_only_a_success_with_a_random_id_expires_after_a_day(
     site.manage("migrate")
     site.manage("shell", "-c", SEND_THREE_KINDS)
     site.work_until_idle()
-    for task, days in {"shelve_once": success_days, "shelve": 7, "needs_a_file": 7}.items():
+    for task, days in {"shelve_once": success_days, "shelve": 7, "needs_a_file": failure_days}.items():
         assert site.count(RETAINED.format(task=task, days=days)) == 1, task
 
 
