@@ -13,7 +13,7 @@ from ..codec.payloads import PayloadCodec
 from ..concurrency.synchronous import Presence, is_async
 from ..effects.error_registry import ErrorRegistry
 from ..errors import InvalidConfiguration
-from ..system.imports import import_lazy_modules_of_program
+from ..system.imports import Libraries, import_lazy_modules_of_program
 from .authorization import Authorizer, default_authorizer
 
 _NAME = re.compile(r"[A-Za-z][A-Za-z0-9_-]{0,63}")
@@ -35,7 +35,7 @@ class Loaders(list[Callable[[], None]]):
 def load(app: Declarations) -> None:
     """Complete the declarations of `app`. The command line does so; a web server does not."""
     app._presence.framework.discover()
-    import_lazy_modules_of_program(app)
+    import_lazy_modules_of_program(app, app.state(Libraries))
     for loader in app.state(Loaders):
         loader()
 

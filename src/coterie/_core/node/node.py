@@ -17,7 +17,7 @@ from ..kernel.settings.config import DEFAULT_DRAIN_S, NodeConfig
 from ..ports import Clock, SharingScope
 from ..ports.context import CURRENT, Call
 from ..ranges import in_seconds
-from ..system.imports import import_lazy_modules_of_program
+from ..system.imports import Libraries, import_lazy_modules_of_program
 from ..version import __version__
 from .extensions import Extensible
 from .settings import configured
@@ -60,7 +60,7 @@ class Node:
         """The app that the node runs."""
         self._member = member
         self._owns_process = False
-        import_lazy_modules_of_program(app)
+        import_lazy_modules_of_program(app, app.state(Libraries))
         self.config: NodeConfig = configured(app, config or NodeConfig())
         """The node's settings."""
         self.runtime: Runtime

@@ -10,14 +10,21 @@ import logging
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from functools import partial
-from operator import methodcaller
+from functools import cache, partial
 from pathlib import PurePath
 
 _log = logging.getLogger("coterie")
 _OUR_PACKAGE = __name__.partition(".")[0]
 
 
+class Libraries(set[str]):
+    """The installed packages that were searched for an app, and do not hold it.
+
+    A simulation starts thousands of nodes, and a search reads every variable of a package.
+    """
+
+
+@cache
 def is_installed(file: str) -> bool:
     """Return whether a file or folder belongs to a package that an installer has put there."""
     return "-packages" in file and not {"site-packages", "dist-packages"}.isdisjoint(PurePath(file).parts)
@@ -53,9 +60,9 @@ def import_lazy_modules_until(is_found: Callable[[], object], likely_module: str
                 return
 
 
-def import_lazy_modules_of_program(app: object) -> None:
+def import_lazy_modules_of_program(app: object, libraries: Libraries) -> None:
     """Import the program's own modules that some `lazy import` has named. Libraries stay lazy."""
-    for name in _lazy_modules(partial(_of_program, app)):
+    for name in _lazy_modules(partial(_of_program, app, libraries)):
         try:
             importlib.import_module(name)
         except ImportError as error:
@@ -81,11 +88,11 @@ def _not_ours(packages: set[str]) -> set[str]:
     return packages - {_OUR_PACKAGE}
 
 
-def _of_program(app: object, packages: set[str]) -> set[str]:
+def _of_program(app: object, libraries: Libraries, packages: set[str]) -> set[str]:
     """Return the top-level packages that are not installed, and any installed one that holds the app."""
     own = set[str]()
     installed = set[str]()
-    for package in _not_ours(packages) - sys.stdlib_module_names - {"__main__"}:
+    for package in _not_ours(packages) - libraries - sys.stdlib_module_names - {"__main__"}:
         spec = importlib.util.find_spec(package)
         if spec is None:
             continue
@@ -93,7 +100,9 @@ def _of_program(app: object, packages: set[str]) -> set[str]:
             installed.add(package)
         else:
             own.add(package)
-    # Each start of a node gets here, and a program may have thousands of modules. So they get one quick pass.
-    candidates = names_of(app, methodcaller("startswith", tuple(installed)))
-    holders = {_package_of(module) for module, _ in candidates}
-    return own | (installed & holders)
+    if not installed:
+        return own
+    variables = names_of(app, lambda module: _package_of(module) in installed)
+    holders = {_package_of(module) for module, _ in variables}
+    libraries |= installed - holders
+    return own | holders

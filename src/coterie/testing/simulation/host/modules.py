@@ -20,7 +20,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, cast
 
-from coterie._core.system.imports import import_lazy_modules_of_program, is_installed
+from coterie._core.system.imports import Libraries, import_lazy_modules_of_program, is_installed
 from coterie.errors import InvalidArgument
 
 from ..errors import refuse
@@ -79,7 +79,7 @@ class PrivateModules:
                 return target
         with self._mount(host.modules, host.path):
             found = attrgetter(path)(self._import(module, fromlist=("__name__",)))
-            import_lazy_modules_of_program(found)  # Python keeps one list of them for all hosts.
+            import_lazy_modules_of_program(found, Libraries())  # Python keeps one list of them for all hosts.
             return found
 
     @contextlib.contextmanager
