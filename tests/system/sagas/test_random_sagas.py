@@ -10,7 +10,7 @@ import servers
 from saga_programs import Part, draw
 from saga_shop import RELEASING, bank, shop
 from saga_trials import Trial, failures, shrunk, simulated, undo_policy_of
-from seeds import SEED
+from seeds import SEED, nightly
 
 from coterie._core.worker.children import ChildStep
 from coterie.testing import Cluster
@@ -21,10 +21,9 @@ FIRST = SEED * 1_000_000
 @pytest.mark.parametrize(
     "seeds",
     [
-        pytest.param(range(FIRST, FIRST + 400), marks=pytest.mark.ci),
-        pytest.param(range(FIRST + 400, FIRST + 5000), marks=[pytest.mark.nightly, pytest.mark.timeout(900)]),
+        pytest.param(range(FIRST, FIRST + 400), marks=pytest.mark.ci, id="0"),
+        *(nightly(range(FIRST + at, FIRST + at + 460), id=str(at)) for at in range(400, 5000, 460)),
     ],
-    ids=len,
 )
 def test_random_workflows_keep_the_rules(seeds: range) -> None:
     seen = Counter()
