@@ -20,6 +20,7 @@ from coterie._core.node.extensions import Extension, extensions_of
 from coterie._core.node.status import FACTS
 from coterie._core.ports.engine import HasSpace
 from coterie._core.ports.run_table import ErrorGroup
+from coterie._core.ports.store import Commit, Put
 from coterie._core.runs.client import Runs
 from coterie._core.runs.filters import Filter
 from coterie._core.runs.history_limit import long_histories
@@ -131,12 +132,16 @@ async def _gather_from_nodes(runtime: Runtime, facts: Facts) -> None:
 async def _try_to_write(runtime: Runtime, facts: Facts) -> None:
     """Check that the engine accepts writes, because a full engine still serves reads.
 
-    The test write is a lease, since nothing watches it and it expires by itself.
+    The test entry has a lease, so that it expires by itself. A lease alone proves nothing, because a full
+    Redis still grants one.
     """
     store = runtime.ports.store
     try:
         async with asyncio.timeout(_ENGINE_TIMEOUT_S + TIMEOUT_S.get()):
-            await store.revoke(await store.grant(runtime.lease_s))
+            lease = await store.grant(runtime.lease_s)
+            entry = Put(f"{runtime.app.name}/doctor/test", b"", lease)
+            await store.commit(Commit((entry,), relaxed=True))
+            await store.revoke(lease)
     except (*OUTAGES, TimeoutError) as error:
         facts.unwritable = getattr(error, "message", "it did not respond in time")
     except CoterieError:  # An operator's database login may be read-only.
