@@ -19,6 +19,8 @@ from .programs import Block, Call, Do, ForEach, Gather, If, Locked, Program, Rep
 
 _CELLS: ContextVar[StrongMap[int]] = ContextVar("cells")
 """So that `_take` captures nothing, like a transaction in a module that has its own app."""
+_Note = tuple[str, str, int]
+"""The trial, the item and the value. Each message names its item, because equal ones are refused."""
 
 
 class Declined(Exception):
@@ -81,7 +83,7 @@ class Stage:
         self.move = move
         has_purses = program.uses("deposit", "peek", "claim") or "deposit" in program.other_writer
         self.purses = client(app, actor(app)(Purse)) if has_purses else None
-        self.notes = Topic(app, "notes", tuple[str, int], partitions=1) if program.uses("publish") else None
+        self.notes = Topic(app, "notes", _Note, partitions=1) if program.uses("publish") else None
         self.errand = self._declare_errand() if program.uses("start") else None
         self.service = self._declare_service(hosted=serves) if self.calls else None
 
@@ -90,7 +92,7 @@ class Stage:
             self.trials[name].started[step_key()] = x
 
         @self.app.workflow
-        async def errand(name: str, x: int) -> None:
+        async def errand(name: str, item: str, x: int) -> None:
             await step(report, name, x, key="only")
 
         return errand
@@ -145,7 +147,7 @@ class _Branch:
     names: int = 0
 
     def _next_name(self) -> str:
-        """Return a name for a branch or a value, which does not depend on the speed of other branches."""
+        """Return a name for a branch, a value or a message. It does not depend on other branches."""
         self.names += 1
         return f"{self.path}/{self.names}"
 
@@ -234,8 +236,8 @@ class _Branch:
             "add": lambda: cells.update(key, lambda value: value + x + 1, default=0),
             "move": lambda: stage.move(name, x),
             "deposit": lambda: stage.purses.for_key(name).deposit(x + 1),
-            "start": lambda: stage.errand.start(name, x),
-            "publish": lambda: stage.notes.publish((name, x)),
+            "start": lambda: stage.errand.start(name, self._next_name(), x),
+            "publish": lambda: stage.notes.publish((name, self._next_name(), x)),
             "setting": self._fill_cache,
         }
         if statement.operation in reading:

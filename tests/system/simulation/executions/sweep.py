@@ -180,7 +180,7 @@ async def _data(stage: Stage) -> list[Data]:
             cells.get(f"{name}/a", 0),
             cells.get(f"{name}/b", 0),
             purses.get(name, 0),
-            published=tuple(sorted(x for publisher, x in notes if publisher == name)),
+            published=tuple(sorted(x for publisher, _, x in notes if publisher == name)),
             started=tuple(sorted(trial.started.values())),
         )
         for name, trial in stage.trials.items()
