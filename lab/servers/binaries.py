@@ -39,6 +39,8 @@ class Recipe:
     folder: str | None = None
     go_module: str | None = None
     jars: tuple[str, ...] = ()
+    java: str | None = None
+    """The version of Java from conda-forge that runs the jars, if the machine's may be too new for them."""
     conda: str | None = None
     version: str | None = None
     globs: tuple[str, ...] = ()

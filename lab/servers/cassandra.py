@@ -42,6 +42,7 @@ class Cassandra(Driver):
     recipe: ClassVar[Recipe] = Recipe(
         program="cassandra-run-class.sh",
         jars=(f"org.apache.cassandra:cassandra-all:{_VERSION}",),
+        java="17",  # Cassandra sets a security policy, which Java refuses from 24 on.
         version=_VERSION,
     )
     scheme = "cassandra"

@@ -14,7 +14,7 @@ from coterie.engines.cassandra.rows import CassandraRows
 from coterie.errors import InvalidConfiguration, Outcome, TooLarge, Unavailable
 from coterie.replicated import AddWinsSet, LargeMap, LargeMapSettings, PNCounter, Record, Register
 
-pytestmark = [pytest.mark.nightly, pytest.mark.timeout(1500)]
+pytestmark = [pytest.mark.nightly, pytest.mark.servers("cassandra"), pytest.mark.timeout(1500)]
 
 
 class Post(Record):
