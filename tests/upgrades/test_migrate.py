@@ -129,11 +129,29 @@ def test_work_in_every_state_is_finished_after_its_node_was_killed(release: str,
     finish(empty)
 
 
+BYSTANDER = """
+from coterie import App
+
+app = App("bookshop")
+
+@app.task
+def unused() -> None: ...
+"""
+
+
 @pytest.mark.nightly
 @pytest.mark.servers
-def test_work_in_every_state_is_finished_after_a_rollback(empty: str) -> None:
+def test_work_in_every_state_is_finished_after_a_rollback(empty: str, tmp_path: Path) -> None:
+    """As the guide asks, a new node still runs when the old one starts. It can do none of the work."""
     run_bookshop(sys.executable, "begin", empty)
-    run_bookshop(python(old=True), "finish", empty)
+    (tmp_path / "bystander.py").write_text(BYSTANDER)
+    command = [sys.executable, "-m", "coterie", "run", "bystander.py", "--http=off", "--json"]
+    with subprocess.Popen(command, cwd=tmp_path, env=environment(empty), stdout=subprocess.PIPE) as new_node:
+        try:
+            assert b'"error"' not in new_node.stdout.readline()
+            run_bookshop(python(old=True), "finish", empty)
+        finally:
+            new_node.kill()
 
 
 @pytest.mark.nightly
