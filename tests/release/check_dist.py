@@ -124,6 +124,7 @@ def run(folder: Path, *command: str | Path) -> str:
     """Run `command` in `folder`, with the environment that `install` has made there."""
     environment = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
     environment |= {"VIRTUAL_ENV": f"{folder}/venv", "PATH": f"{folder}/venv/bin:{os.environ['PATH']}"}
+    environment["CFLAGS"] = "-O0"  # Cassandra's driver has no wheel, and takes minutes to optimize.
     ran = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, check=False)
     assert ran.returncode == 0, ran.stdout + ran.stderr
     return ran.stdout
