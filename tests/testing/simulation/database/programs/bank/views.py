@@ -1,3 +1,5 @@
+from concurrent.futures import ThreadPoolExecutor
+
 from django.db import connection, transaction
 from django.http import HttpResponse
 from django.urls import path
@@ -21,8 +23,9 @@ def deposit(_request, number):
 @transaction.atomic
 def order(_request):
     made = Order.objects.create()
-    if BUG == "before_commit":
-        confirm.sync.start(made.id)
+    if BUG == "before_commit":  # On the view's own thread, the start would join the transaction.
+        with ThreadPoolExecutor(1) as thread:
+            thread.submit(confirm.sync.start, made.id).result()
     elif BUG == "on_commit":
         transaction.on_commit(lambda: confirm.sync.start(made.id))
     else:
