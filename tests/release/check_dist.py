@@ -72,18 +72,18 @@ CASES = [
     case("grpc", "grpcio-tools pydantic", "services/integration/grpc_door/test_grpc_calls.py"),
     case(
         "avro",
-        "confluent-kafka[avro,protobuf] grpcio-tools",
+        "cloudevents confluent-kafka[avro,protobuf] grpcio-tools",
         "events/integration/topics/test_formats.py -k avro",
     ),
     case(
         "protobuf",
-        "confluent-kafka[avro,protobuf] grpcio-tools<1.77",  # Later ones generate code for a later protobuf.
+        "cloudevents confluent-kafka[avro,protobuf] grpcio-tools",
         "events/integration/topics/test_formats.py -k protobuf",
     ),
     case("sqlalchemy", "aiosqlite greenlet", "core/sql/test_sql_steps.py -k sqlite"),
     case(
         "django",
-        "sqlalchemy",
+        "psycopg[binary] sqlalchemy",
         "django_adapter/integration/project/test_django.py -k 'sqlite and test_database'",
     ),
     case("celery", "sqlalchemy", "celery_adapter/integration/test_celery.py -k canvas"),
