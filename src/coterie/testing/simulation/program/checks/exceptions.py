@@ -13,7 +13,6 @@ import threading
 import traceback
 from collections.abc import Awaitable, Callable, Generator
 from contextlib import closing, contextmanager
-from dataclasses import dataclass
 
 from coterie._core.effects import is_outage
 from coterie._core.kernel.operations import Observer, Operation
@@ -50,23 +49,27 @@ _SQL_CODES = ("SQLITE_BUSY", "SQLITE_IOERR", "SQLITE_FULL", "55P03", "57014")
 _UNAVAILABLE = (502, 503, 504)
 
 
-@dataclass(slots=True)
 class ProgramFailure:
     """A failed check or an unexpected exception, kept until the simulation's verdict is decided."""
 
-    promise: str
-    sentence: str
-    error: BaseException
+    def __init__(self, promise: str, sentence: str, error: BaseException) -> None:
+        self.promise = promise
+        self.sentence = sentence
+        self.error = error
+        own = error.__traceback__
+        while own is not None and not is_own(own.tb_frame.f_code.co_filename):
+            own = own.tb_next
+        self.trace = traceback.TracebackException(
+            type(error), error, own or error.__traceback__, lookup_lines=False, compact=True
+        )
+        """A copy of the traceback from the program's code on. A node drops the original, to free memory."""
 
 
 def raise_failure(failed: ProgramFailure | None) -> None:
-    """Raise `failed` as a `Violation`, unless it is None. The traceback starts at the program's code."""
+    """Raise `failed` as a `Violation`, unless it is None."""
     if failed is not None:
-        own = failed.error.__traceback__
-        while own is not None and not is_own(own.tb_frame.f_code.co_filename):
-            own = own.tb_next
-        lines = traceback.format_exception(None, failed.error, own or failed.error.__traceback__)
-        raise Violation(failed.sentence, promise=failed.promise, witness=without_simulator("".join(lines)))
+        witness = without_simulator("".join(failed.trace.format()))
+        raise Violation(failed.sentence, promise=failed.promise, witness=witness)
 
 
 def describe_error(error: BaseException) -> str:
