@@ -1,4 +1,4 @@
-"""A new member of an enum, written in the release that adds it: scans of the old version leave it out."""
+"""A new member of an enum, written in the release that adds it: the old version cannot read it."""
 
 from enum import Enum
 

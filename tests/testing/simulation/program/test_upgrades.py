@@ -97,7 +97,7 @@ def test_a_call_whose_steps_another_version_calls_in_another_order_is_found() ->
         nightly("ignored_argument", "workload clerk"),
         nightly("shifted_arguments", "workload customer"),
         nightly("removed_method", "workload customer"),
-        ("new_member", "map articles"),
+        ("new_member", "workload librarian"),
         ("new_step", "workflow travel"),
     ],
 )

@@ -5,7 +5,7 @@ import random
 from itertools import count
 
 from coterie._core.concurrency.synchronous import as_async
-from coterie.errors import CoterieError
+from coterie.errors import CorruptData, CoterieError
 
 from ...declarations import SimulationDeclarations, Workload
 from ..nodes import connected
@@ -80,7 +80,8 @@ class WorkloadClient:
             self._has_raised = True
             if isinstance(error, CoterieError) and not self._stage.exceptions.is_caused_by_fault(error):
                 self.refusal = describe_error(error)
-            if not self._stage.exceptions.is_expected(error):
+            is_incompatible = isinstance(error, CorruptData) and bool(self._stage.trial.old)
+            if is_incompatible or not self._stage.exceptions.is_expected(error):
                 sentence = f"the client {self.name} raised {describe_error(error)}"
                 self.failed = ProgramFailure(f"workload {declared.name}", sentence, error)
                 self._stage.writes.mark(self.failed.promise)
