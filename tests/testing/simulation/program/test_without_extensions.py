@@ -85,8 +85,10 @@ def test_a_program_is_simulated(folder: Path) -> None:
 
 def test_a_program_is_reviewed_and_compared(folder: Path) -> None:
     assert "1 strong" in python(folder, "-m", "coterie", "check", "plain.py")
+    (folder / "old").mkdir()
+    shutil.copy(folder / "plain.py", folder / "old")
     assert "no change affects" in python(
-        folder, "-m", "coterie", "check", "plain.py", "--against", "plain.py"
+        folder, "-m", "coterie", "check", "plain.py", "--against", "old/plain.py"
     )
 
 
