@@ -56,9 +56,10 @@ async def test_the_old_release_continues_what_the_new_one_has_recorded(tmp_path:
         (tmp_path / "rendered").touch()
         old.coterie("runs retry", "--task=render", "--yes")
         await until(lambda: have_failed_once(2))
-        assert "KeyError: 'indexed'" in old.show("publish/1")["story"]
+        await until(lambda: all(old.show(run)["status"] == "waiting" for run in runs))
+        assert "KeyError: 'indexed'" in new.show("publish/1")["story"]
         (tmp_path / "indexed").touch()
-        old.coterie("runs retry", *runs)
+        new.coterie("runs retry", *runs)  # To the old release, a long backoff looks like a sleep.
         await until(lambda: all(old.show(run)["status"] == "parked" for run in runs))
 
     (tmp_path / "fixed").touch()
@@ -67,6 +68,39 @@ async def test_the_old_release_continues_what_the_new_one_has_recorded(tmp_path:
     with old.node():
         await until(lambda: [new.show(run)["status"] for run in runs] == ["done", "cancelled"])
     assert sorted(new.notes()) == ["publish", "release", "reserve", "reserve"]
+
+
+INDEXER = """
+from pathlib import Path
+from coterie import App, Retry, step
+from notes import note
+
+app = App("indexer")
+
+async def index() -> None:
+    Path("cure").read_text()
+
+@app.workflow
+async def rebuild() -> None:
+    await step(note, "before")
+    await step(index, retry=Retry(base_s=50, longest_s=50))
+    await step(note, "after")
+
+if __name__ == "__main__":
+    rebuild.options(id="1").sync.start()
+"""
+
+
+async def test_the_old_release_continues_a_run_that_has_left_its_node_for_a_backoff(tmp_path: Path) -> None:
+    old = Program(tmp_path / "indexer.py", INDEXER, old=True, COTERIE_HTTP="off")
+    new = Program(tmp_path / "indexer.py", INDEXER, old=False, COTERIE_HTTP="off")
+    with new.node():
+        new.start_work()
+        await until(lambda: new.show("rebuild/1")["status"] == "waiting")
+    (tmp_path / "cure").touch()
+    with old.node():
+        await until(lambda: "after" in old.notes())
+    assert old.notes() == ["before", "after"]
 
 
 PACKER = """
