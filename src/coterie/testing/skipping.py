@@ -41,7 +41,7 @@ class SkippingClock(SystemClock):
 
     def __init__(self) -> None:
         super().__init__()
-        self.skipped_s = 0.0
+        self.skipped_s: float = 0.0
         self.stops: Counter[_Task] = Counter()
         """How often the clock has skipped to the alarm of each loop."""
         self._sleepers: dict[asyncio.Event, _Sleeper] = {}

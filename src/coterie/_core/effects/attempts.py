@@ -65,7 +65,7 @@ class WatchedAttempt(ABC):
         self.task = task
         self.threads = threads
         self.began = began
-        self.quiet_since = began
+        self.quiet_since: float = began
         """When it last made progress, or waited for something that is shown elsewhere."""
 
     @property

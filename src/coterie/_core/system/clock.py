@@ -15,7 +15,7 @@ class SystemClock:
     __slots__ = ("monotonic",)
 
     monotonic: Callable[[], float]
-    skipped_s = 0.0
+    skipped_s: float = 0.0
 
     def __init__(self) -> None:
         # Calling the function directly is faster than a method. It is looked up here, not at import, because

@@ -66,7 +66,8 @@ class SlowCall(WatchedAttempt):
         threads = built.threads if built is not None and built.threads.are_running else task.threads
         super().__init__(running, threads, task.began)
         self.scope: EventExecution | None = task.scope
-        self.is_plain = self.takes_slot = handler.threads is not None
+        self.is_plain: bool = handler.threads is not None
+        self.takes_slot: bool = self.is_plain
         self._handler = handler
 
     @property

@@ -59,7 +59,7 @@ class ProgramFailure:
         own = error.__traceback__
         while own is not None and not is_own(own.tb_frame.f_code.co_filename):
             own = own.tb_next
-        self.trace = traceback.TracebackException(
+        self.trace: traceback.TracebackException = traceback.TracebackException(
             type(error), error, own or error.__traceback__, lookup_lines=False, compact=True
         )
         """A copy of the traceback from the program's code on. A node drops the original, to free memory."""
