@@ -28,10 +28,9 @@ async def enter_block[T](manager: object, holding: AbstractAsyncContextManager[T
 
 def leave_block(manager: object) -> AbstractAsyncContextManager[Any] | None:
     """Return what to exit for this task's innermost block on `manager`, or None if it is in none."""
-    blocks = list(_BLOCKS.get())
-    for block in reversed(blocks):
-        if block.manager is manager and block.task is asyncio.current_task():
-            blocks.remove(block)
-            _BLOCKS.set(tuple(blocks))
-            return block.holding
+    blocks = _BLOCKS.get()
+    for at in reversed(range(len(blocks))):
+        if blocks[at].manager is manager and blocks[at].task is asyncio.current_task():
+            _BLOCKS.set(blocks[:at] + blocks[at + 1 :])
+            return blocks[at].holding
     return None
