@@ -147,9 +147,9 @@ def test_a_common_bug_of_django_is_found(bug: str, promise: str, monkeypatch: py
             again = server.run(UniverseRequest(seed=failing.seed, record=100_000))
             assert again.digest == failing.digest
             writes = [str(each.detail) for each in again.record if each.kind == "write"]
-            assert any(
-                'UPDATE "bank_account"' in each and "views.py:16 in deposit" in each for each in writes
-            )
+            lines = (PROGRAMS / "bank/views.py").read_text().splitlines()
+            place = f"views.py:{lines.index('    account.save()') + 1} in deposit"
+            assert any('UPDATE "bank_account"' in each and place in each for each in writes)
             assert not any("SELECT" in each for each in writes)
 
 
