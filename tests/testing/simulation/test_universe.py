@@ -85,6 +85,12 @@ def test_forked_universes_are_isolated_and_do_not_take_the_parent_with_them() ->
 
 
 @pytest.mark.nightly
+def test_a_universe_that_times_out_while_its_process_starts_is_hung() -> None:
+    result = run_forked(scenarios.hangs, UniverseRequest(seed=1), UniverseSettings(timeout_s=1e-6))
+    assert (result.verdict, result.promise) == (Verdict.CRASHED, "hung")
+
+
+@pytest.mark.nightly
 def test_a_universe_that_hangs_is_not_run_again() -> None:
     runs: list[UniverseRequest] = []
 

@@ -154,14 +154,14 @@ def _collect(children: dict[int, _Child], selector: selectors.BaseSelector) -> I
         else:
             finished.append(child)
     late = [each for each in children.values() if each not in finished and each.left_s() <= 0]
-    hung = [each for each in late if each.has_timed_out]
+    killed = [each for each in late if each.has_timed_out]
     for child in late:
         os.kill(child.pid, signal.SIGKILL if child.has_timed_out else signal.SIGXCPU)
         child.has_timed_out = True
-    for child in finished + hung:
+    for child in finished + killed:
         selector.unregister(child.pipe)
         del children[child.pipe]
-        yield _result(child, hung=child in hung)
+        yield _result(child, was_killed=child in killed)
 
 
 def _fork_process() -> int:
@@ -240,15 +240,16 @@ def _reap(child: _Child) -> int:
     return os.waitstatus_to_exitcode(os.waitpid(child.pid, 0)[1])
 
 
-def _result(child: _Child, *, hung: bool) -> Result:
+def _result(child: _Child, *, was_killed: bool) -> Result:
     status = _reap(child)
     with child.output as file:
         size = file.seek(0, os.SEEK_END)
         file.seek(max(0, size - _OUTPUT_BYTES))
         output = file.read().decode(errors="replace")
-    if child.received and not hung:
+    if child.received and not was_killed:
         result: Result = pickle.loads(child.received)  # noqa: S301 - from our own child
         return replace(result, output=output)
+    hung = child.has_timed_out  # SIGXCPU itself ends a child that has not yet installed its handler.
     message = HUNG if hung else f"the process of the universe {how_it_ended(status)}"
     request = child.request
     return Result(
