@@ -108,3 +108,21 @@ def test_a_broken_upgrade_is_found(name: str, promise: str) -> None:
         assert campaign.failing is not None, campaign.progress
         assert campaign.replay(campaign.failing.seed, Edits()).result.promise == promise
         assert upgraded(name, BROKEN, (), 2, duration_s=30.0, faults=()).failing is None
+
+
+def test_unreadable_data_is_found_when_a_task_group_wraps_the_error(tmp_path: Path) -> None:
+    scan = "    assert [item async for item in articles.scan()]\n"
+    in_group = (
+        "    async with asyncio.TaskGroup() as group:\n"
+        "        group.create_task(browse())\n\n\n"
+        f"async def browse() -> None:\n{scan}"
+    )
+    for version in ("", "_v1"):
+        text = (BROKEN / f"new_member{version}.py").read_text()
+        assert text.endswith(scan)
+        (tmp_path / f"grouped{version}.py").write_text(f"import asyncio\n{text.replace(scan, in_group)}")
+    with old_program(str(tmp_path / "grouped.py"), "grouped", str(tmp_path / "grouped_v1.py")) as old:
+        failing = upgraded("grouped", tmp_path, old, 10, duration_s=30.0, faults=()).failing
+    assert failing is not None
+    assert failing.promise == "workload librarian"
+    assert "raised ExceptionGroup" in failing.message

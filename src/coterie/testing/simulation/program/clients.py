@@ -80,7 +80,7 @@ class WorkloadClient:
             self._has_raised = True
             if isinstance(error, CoterieError) and not self._stage.exceptions.is_caused_by_fault(error):
                 self.refusal = describe_error(error)
-            is_incompatible = isinstance(error, CorruptData) and bool(self._stage.trial.old)
+            is_incompatible = bool(self._stage.trial.old) and _has_corrupt_data(error)
             if is_incompatible or not self._stage.exceptions.is_expected(error):
                 sentence = f"the client {self.name} raised {describe_error(error)}"
                 self.failed = ProgramFailure(f"workload {declared.name}", sentence, error)
@@ -103,3 +103,8 @@ class WorkloadClient:
     def ended(self) -> bool:
         """Whether the client was stopped and its last run has finished."""
         return self._stopping and not self.running
+
+
+def _has_corrupt_data(error: Exception) -> bool:
+    """Return whether `error` is `CorruptData`, or a group that contains it at any depth."""
+    return ExceptionGroup("", [error]).subgroup(CorruptData) is not None
