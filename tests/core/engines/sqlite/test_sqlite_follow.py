@@ -2,6 +2,8 @@
 
 import asyncio
 import os
+import socket
+from contextlib import ExitStack
 from itertools import count
 from pathlib import Path
 
@@ -10,6 +12,7 @@ from requirements import not_tested
 
 from coterie._core.engines.sqlite.engine import SqliteEngine, open_engine
 from coterie._core.engines.sqlite.follower import Follower
+from coterie._core.engines.sqlite.lock import WriterLock
 from coterie._core.ports.store import Check, Commit, Put
 from coterie._core.system import SystemClock, SystemEntropy
 from coterie.errors import Conflict
@@ -77,6 +80,29 @@ async def test_deleting_the_lock_file_or_socket_loses_no_write(tmp_path: Path, r
             await asyncio.sleep(0.01)
     for engine in engines:
         await engine.close()
+
+
+@pytest.mark.parametrize("folder", ["short", "long-" * 30], ids=["short", "long"])
+async def test_a_writer_starts_and_cleans_up_while_the_program_opens_files(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, folder: str
+) -> None:
+    bind = WriterLock.listening_socket
+
+    def bind_and_reuse_descriptors(lock: WriterLock) -> socket.socket:
+        bound = bind(lock)
+        for _ in range(8):
+            files.enter_context(Path(__file__).open("rb"))  # noqa: SIM115 - the stack closes it
+        return bound
+
+    monkeypatch.setattr(WriterLock, "listening_socket", bind_and_reuse_descriptors)
+    with ExitStack() as files:
+        writer = await opened(tmp_path / folder / "a.db")
+        follower = await opened(tmp_path / folder / "a.db")
+        await count_up(follower, 1)
+        await follower.close()
+        assert (tmp_path / folder / "a.db-writer.sock").exists()
+        await writer.close()
+    assert not (tmp_path / folder / "a.db-writer.sock").exists()
 
 
 @pytest.mark.ci
