@@ -125,4 +125,4 @@ def test_unreadable_data_is_found_when_a_task_group_wraps_the_error(tmp_path: Pa
         failing = upgraded("grouped", tmp_path, old, 10, duration_s=30.0, faults=()).failing
     assert failing is not None
     assert failing.promise == "workload librarian"
-    assert "raised ExceptionGroup" in failing.message
+    assert "raised CorruptData" in failing.message

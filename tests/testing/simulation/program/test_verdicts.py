@@ -188,6 +188,7 @@ def test_the_report_lists_what_never_ran(tmp_path: Path) -> None:
     [
         ({"RAISES": "workload", "ERROR": "declared"}, "no run of a workload has ever succeeded"),
         ({"MISUSE": "1"}, "'confused' always raised "),
+        ({"MISUSE": "in a group"}, "'confused' always raised "),
         ({"IMPOSSIBLE": "1"}, "'it_is_possible' was never true."),
     ],
 )

@@ -78,15 +78,20 @@ class WorkloadClient:
             self.runs += 1
         except Exception as error:  # noqa: BLE001 - judged below
             self._has_raised = True
-            if isinstance(error, CoterieError) and not self._stage.exceptions.is_caused_by_fault(error):
-                self.refusal = describe_error(error)
-            is_incompatible = bool(self._stage.trial.old) and _has_corrupt_data(error)
-            if is_incompatible or not self._stage.exceptions.is_expected(error):
-                sentence = f"the client {self.name} raised {describe_error(error)}"
-                self.failed = ProgramFailure(f"workload {declared.name}", sentence, error)
-                self._stage.writes.mark(self.failed.promise)
+            for each in _ungrouped(error):
+                self._judge(each, declared)
         finally:
             self.running = False
+
+    def _judge(self, error: BaseException, declared: Workload) -> None:
+        """Record `error` as a refusal if no fault explains it, and as a failure if it is unexpected."""
+        if isinstance(error, CoterieError) and not self._stage.exceptions.is_caused_by_fault(error):
+            self.refusal = describe_error(error)
+        is_incompatible = isinstance(error, CorruptData) and bool(self._stage.trial.old)
+        if self.failed is None and (is_incompatible or not self._stage.exceptions.is_expected(error)):
+            sentence = f"the client {self.name} raised {describe_error(error)}"
+            self.failed = ProgramFailure(f"workload {declared.name}", sentence, error)
+            self._stage.writes.mark(self.failed.promise)
 
     def stop(self) -> None:
         """Let the current run of the workload finish, and start no further one."""
@@ -105,6 +110,8 @@ class WorkloadClient:
         return self._stopping and not self.running
 
 
-def _has_corrupt_data(error: Exception) -> bool:
-    """Return whether `error` is `CorruptData`, or a group that contains it at any depth."""
-    return ExceptionGroup("", [error]).subgroup(CorruptData) is not None
+def _ungrouped(error: BaseException) -> list[BaseException]:
+    """Return the exceptions that a group contains at any depth, or else `error` alone."""
+    if isinstance(error, BaseExceptionGroup):
+        return [leaf for each in error.exceptions for leaf in _ungrouped(each)]
+    return [error]

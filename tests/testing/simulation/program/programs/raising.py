@@ -198,7 +198,12 @@ if "MISUSE" in os.environ:
 
     @simulation.workload
     async def confused() -> None:
-        await seen.put("user", "one")  # type: ignore[arg-type]
+        misuse = seen.put("user", "one")  # type: ignore[arg-type]
+        if os.environ["MISUSE"] == "in a group":
+            async with asyncio.TaskGroup() as group:
+                group.create_task(misuse)
+        else:
+            await misuse
 
 
 @simulation.workload
