@@ -73,6 +73,12 @@ async def test_a_file_as_the_parent_folder_is_refused(tmp_path: Path) -> None:
     assert "is a file, not a folder" in await refusal(tmp_path / "file" / "deeper" / "a.db")
 
 
+async def test_a_path_that_is_too_long_is_refused_with_the_limit(tmp_path: Path) -> None:
+    assert "184 bytes" in await refusal(tmp_path / ("a" * 185))
+    assert "504 bytes" in await refusal(tmp_path / ("a" * 200) / ("b" * 200) / ("c" * 100))
+    assert not list(tmp_path.iterdir())
+
+
 @contextmanager
 def unprivileged() -> Iterator[None]:
     """As a user for whom permissions count."""

@@ -82,9 +82,9 @@ async def test_deleting_the_lock_file_or_socket_loses_no_write(tmp_path: Path, r
         await engine.close()
 
 
-@pytest.mark.parametrize("folder", ["short", "long-" * 30], ids=["short", "long"])
+@pytest.mark.parametrize("name", ["a.db", "long-" * 30 + "/a.db", "図" * 61], ids=["short", "folder", "name"])
 async def test_a_writer_starts_and_cleans_up_while_the_program_opens_files(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, folder: str
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
     bind = WriterLock.listening_socket
 
@@ -96,13 +96,13 @@ async def test_a_writer_starts_and_cleans_up_while_the_program_opens_files(
 
     monkeypatch.setattr(WriterLock, "listening_socket", bind_and_reuse_descriptors)
     with ExitStack() as files:
-        writer = await opened(tmp_path / folder / "a.db")
-        follower = await opened(tmp_path / folder / "a.db")
+        writer = await opened(tmp_path / name)
+        follower = await opened(tmp_path / name)
         await count_up(follower, 1)
         await follower.close()
-        assert (tmp_path / folder / "a.db-writer.sock").exists()
+        assert (tmp_path / f"{name}-writer.sock").exists()
         await writer.close()
-    assert not (tmp_path / folder / "a.db-writer.sock").exists()
+    assert not list(tmp_path.rglob("*.sock"))
 
 
 @pytest.mark.ci

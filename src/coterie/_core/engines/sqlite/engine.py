@@ -1,6 +1,7 @@
 """Opens and closes the SQLite engine."""
 
 import asyncio
+import os
 import shutil
 import sqlite3
 from collections.abc import Iterable
@@ -18,6 +19,11 @@ from .log import SqliteLog
 from .member import WriterCandidate
 from .schema import OpenFile, connect
 from .store import SqliteStore
+
+_MAX_NAME_BYTES = 184
+"""File systems allow 255 bytes, and the nodes' folder adds `-nodes-` and an app name of up to 64."""
+_MAX_PATH_BYTES = 504
+"""SQLite allows 512 bytes, and keeps room for the suffix `-journal`."""
 
 
 class SqliteEngine:
@@ -93,6 +99,14 @@ def _size(path: Path) -> int:
         return 0
 
 
+def _check_length(path: Path) -> None:
+    if len(os.fsencode(path.name)) > _MAX_NAME_BYTES or len(bytes(path)) > _MAX_PATH_BYTES:
+        raise InvalidConfiguration(
+            f"{path} is too long for a SQLite file",
+            hint=f"its name may have {_MAX_NAME_BYTES} bytes, and its full path {_MAX_PATH_BYTES} bytes",
+        )
+
+
 async def open_engine(url: str, *, clock: Clock, entropy: Entropy) -> SqliteEngine:
     """Open the database file at `url`, creating it if necessary.
 
@@ -101,6 +115,7 @@ async def open_engine(url: str, *, clock: Clock, entropy: Entropy) -> SqliteEngi
     """
     config = SqliteConfig.from_url(url)
     try:
+        _check_length(config.path.resolve())
         return await SqliteEngine.open(config, clock, entropy)
     except (FileExistsError, NotADirectoryError) as error:
         raise InvalidConfiguration(

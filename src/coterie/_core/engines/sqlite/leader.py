@@ -182,7 +182,7 @@ class WriteLeader:
 
     async def serve(self, listening: socket.socket) -> None:
         """Start accepting followers on `listening`, a socket that is already bound."""
-        # The lock removes the socket. asyncio would look it up by its address, which may be an expired alias.
+        # The lock removes the socket. asyncio would look it up by its address, which was only temporary.
         self._server = await self._loop.create_unix_server(
             lambda: _Peer(self), sock=listening, cleanup_socket=False
         )
