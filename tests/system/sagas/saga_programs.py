@@ -170,6 +170,21 @@ def draw(seed: int) -> Part:
     return Part("sequence", "", tuple(parts), parks=dice.random() < 0.2)
 
 
+def draw_late_child(seed: int) -> Part:
+    """Return a workflow in which a failure cancels a child that a retry reaches only after other calls."""
+    dice = Dice(seed)
+    before = dice.choice((dice.leaf("function"), dice.leaf("transaction"), Part("sleep", ticks=1)))
+    branch = Part("sequence", parts=(before, dice.child(dice.tree(dice.randint(1, 3), ("group", "first")))))
+    if dice.random() < 0.6:
+        rival = replace(dice.leaf("function", is_plain=True), ticks=dice.choice((3, 9)))
+        branch = Part("first", parts=(branch, rival))
+    outage = replace(dice.leaf("function", is_plain=True), fault="outage")
+    failure = dice.choice((Part("bug"), outage))
+    failing = Part("sequence", parts=(Part("sleep", ticks=dice.choice((1, 2, 4))), failure))
+    group = Part(dice.choice(("group", "group", "gather")), parts=(branch, failing))
+    return Part("sequence", parts=(group,), parks=dice.random() < 0.5)
+
+
 def simpler(part: Part) -> Iterator[Part]:
     """Yield the variants of a workflow that lack one part or one option."""
     for index, inner in enumerate(part.parts):

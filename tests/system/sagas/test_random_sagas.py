@@ -7,7 +7,7 @@ from collections import Counter
 
 import pytest
 import servers
-from saga_programs import Part, draw
+from saga_programs import Part, draw, draw_late_child
 from saga_shop import RELEASING, bank, shop
 from saga_trials import Trial, failures, shrunk, simulated, undo_policy_of
 from seeds import SEED, nightly
@@ -37,6 +37,13 @@ def test_random_workflows_keep_the_rules_in_a_queue_whose_shares_they_release() 
     for first in range(FIRST + 5000, FIRST + 5200, 20):
         programs = [draw(first + number) for number in range(20)]
         assert set(simulated(programs, queue=RELEASING, undo_policy=undo_policy_of(first))) == {""}, first
+
+
+@pytest.mark.nightly
+def test_random_workflows_keep_the_rules_if_a_retry_reaches_a_child_late() -> None:
+    for first in range(FIRST + 5200, FIRST + 5600, 20):
+        programs = [draw_late_child(first + number) for number in range(20)]
+        assert set(simulated(programs, undo_policy=undo_policy_of(first))) == {""}, first
 
 
 @pytest.mark.servers("postgres")
@@ -98,6 +105,13 @@ def test_a_fix_may_set_a_timer_before_that_of_another_branch(ticks: int) -> None
     slow = Part("finally", parts=(guarded, Part("function", "2", ticks=9)))
     other = Part("sequence", parts=(Part("sleep", ticks=1), Part("function", "3", undo="function")))
     assert simulated([Part("sequence", parts=(Part("group", parts=(slow, other)),))]) == [""]
+
+
+def test_a_retry_leaves_a_child_alone_if_another_branch_wins_before_its_step() -> None:
+    child = Part("child", "3", (Part("remote", "2", undo="remote", ticks=3),))
+    booking = Part("sequence", parts=(Part("transaction", "1", undo="transaction"), child))
+    race = Part("first", parts=(booking, Part("function", "4", ticks=3)))
+    assert simulated([Part("sequence", parts=(Part("group", parts=(race, Part("bug", ticks=2))),))]) == [""]
 
 
 def test_a_retry_that_continues_a_pivot_refuses_a_cancellation() -> None:

@@ -7,7 +7,7 @@ from random import Random
 import pytest
 from virtual import until, virtual
 
-from coterie import App, CoterieError, Retry, gather, receive, step, step_key
+from coterie import App, CoterieError, Retry, first, gather, receive, step, step_key
 from coterie._ops.admin.run_details import run_values, show_run
 from coterie.access import Role, grant
 from coterie.errors import Conflict, Parked
@@ -96,6 +96,48 @@ async def test_a_child_starts_over_and_repeats_effects_only_with_restart(
         await run.retry(restart=leaves_effects)
         await run.result()
     assert done == ["mail"] * leaves_effects + ["pack", "send"]
+
+
+@shop.workflow
+async def ship() -> None:
+    await asyncio.sleep(0.2)
+    await step(do, "label", undo=undo)
+    await asyncio.sleep(10)
+
+
+async def reserve(what: str) -> None:
+    await asyncio.sleep(0.5)
+    await do(what)
+
+
+@shop.workflow
+async def reserved_and_shipped() -> None:
+    async def branch() -> None:
+        await first(reserve_and_ship(), asyncio.sleep(1000))
+
+    async def reserve_and_ship() -> None:
+        await step(reserve, "reserve", undo=undo)
+        await step(ship)
+
+    async with asyncio.TaskGroup() as group:
+        group.create_task(branch())
+        await asyncio.sleep(2)
+        if "body" in bugs:
+            raise KeyError("body")
+
+
+@virtual
+async def test_a_child_starts_over_only_after_the_undone_step_before_it() -> None:
+    bugs.add("body")
+    async with Cluster(shop, depot, nodes=1):
+        run = await reserved_and_shipped.start()
+        assert await stopped(run) == "parked"
+        assert done == ["reserve", "label", "undo label", "undo reserve"]
+        bugs.clear()
+        done.clear()
+        await run.retry()
+        await run.result()
+    assert done == ["reserve", "label"]
 
 
 @virtual

@@ -39,6 +39,8 @@ class Replayer:
         """Whether a pivot step has succeeded."""
         self.open_pivot: str = ""
         """The name of the pivot for which the body waits after the last record, if any."""
+        self.open_steps: set[str] = set()
+        """The positions of all steps for which the body waits after the last record."""
         self.divergence: MustPark | None = None
         """Describes the first record that does not match the body. Once this is set, no call may begin."""
         self.mismatch: str = ""
@@ -74,6 +76,7 @@ class Replayer:
             if not detail.until:  # Even if it does not match, so that later timers and their steps still may.
                 self.body.turn = turn + 1
         steps = [call for call in self.body.open.values() if isinstance(call, StepCall)]
+        self.open_steps = {call.position for call in steps}
         self.open_pivot = next((call.name for call in steps if call.pivot), "")
 
     @property

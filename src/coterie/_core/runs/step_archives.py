@@ -17,7 +17,7 @@ from ..effects import StepRecord, read_record
 from ..effects.pages import TRIES, with_first_version
 from ..ports.store import Put
 from ..storage.reading import read_all
-from .journal import CHILD, START_SUFFIX, OnRetry, read_detail
+from .journal import CHILD, RESUME, START_SUFFIX, OnRetry, read_detail
 from .payloads import blob_prefix
 from .remote_waits import REMOTE_SUFFIX
 from .state import encode
@@ -42,7 +42,7 @@ async def archive_steps(writer: RunWriter, failed: Collection[str]) -> None:
     """Prepare the records of a run that is about to end. A retry continues at the positions in `failed`."""
     archives = await _read_step_entries(writer)
     for position, record in writer.records.items():
-        if position in failed or _is_reopened(position, record):
+        if position in failed or is_reopened(position, record):
             detail = replace(read_detail(record.detail), on_retry=OnRetry.EXECUTE)
             archive = b""
             entries = archives.get(position.removesuffix(START_SUFFIX))
@@ -51,7 +51,8 @@ async def archive_steps(writer: RunWriter, failed: Collection[str]) -> None:
             writer.records[position] = StepRecord(record.name, archive, encode(detail))
 
 
-def _is_reopened(position: str, record: StepRecord) -> bool:
+def is_reopened(position: str, record: StepRecord) -> bool:
+    """Return whether this is the start record of a step that a retry executes again."""
     return position.endswith(START_SUFFIX) and read_detail(record.detail).on_retry is OnRetry.EXECUTE
 
 
@@ -83,7 +84,7 @@ def _has_succeeded(writer: RunWriter, position: str) -> bool:
 async def restore_steps(writer: RunWriter) -> None:
     """Store the entries that `archive_steps` has packed. After a crash, this can safely be repeated."""
     for position, record in list(writer.records.items()):
-        if record.result and _is_reopened(position, record):
+        if record.result and is_reopened(position, record):
             await _store_entries(writer, _read_archive(record.result))
             writer.add(position, replace(record, result=b""))
     await writer.save()
@@ -103,6 +104,14 @@ async def _store_entries(writer: RunWriter, entries: list[_ArchivedEntry]) -> No
         writer.journal.keys.add(put.key)
         puts.append(put)
     await writer.commit(tuple(puts))
+
+
+def with_resume_entry(position: str, start: StepRecord, *, restart: bool) -> StepRecord:
+    """Add a `RESUME` entry to the archive of a step that a retry has reopened."""
+    resume = _ArchivedEntry(position + RESUME, StepRecord("", encode(restart)), was_blob=False)
+    entries = _read_archive(start.result) if start.result else []
+    others = [entry for entry in entries if entry.name != resume.name]
+    return replace(start, result=encode([*others, resume]))
 
 
 def has_child(record: StepRecord) -> bool:

@@ -22,7 +22,7 @@ from ..runs.control import cancel
 from ..runs.encoding import decode_run
 from ..runs.exceptions import MustPark
 from ..runs.history import with_result_loaded
-from ..runs.journal import CHILD, UNDO
+from ..runs.journal import CHILD, RESUME, UNDO
 from ..runs.parents import AwaitedChild
 from ..runs.payloads import blob_prefix
 from ..runs.starting import Start, start_run
@@ -38,6 +38,7 @@ from ..tasks.child_links import (
 )
 from ..tasks.handle import read_result
 from ..tasks.hooks import with_inherited_context
+from ..tasks.recovery import resume_child
 from ..tasks.running_step import RunningStep, StepKind, key_of_task, mark_without_effect
 from ..tasks.workflow import AnyTemplate
 
@@ -68,6 +69,8 @@ class ChildStep(StepKind):
             start = await parent.retry_outages(partial(with_key_of_step, parent.runs, start, step.step_key))
         start = with_inherited_context(workflow.presence, start)
         path = await parent.retry_outages(partial(_start, parent, step.key + CHILD, start))
+        if step.key + RESUME in parent.journal.keys:
+            await _resume(parent, step.key + RESUME, path)
         child = await _wait_for_child(step, self._awaited(step, path))
         child = await parent.retry_outages(partial(with_result_loaded, parent.runs, child))
         cause = child.outcome.cause
@@ -107,6 +110,8 @@ class ChildStep(StepKind):
         key = step.key + CHILD
         step.detach()
         await parent.check_owned()  # Only the owner may cancel a child.
+        if step.key + RESUME in parent.journal.keys:
+            await parent.delete([step.key + RESUME])
         entry = await _read_entry(parent, key)
         while entry is None:
             prevent_start = await parent.journal.put(key, StepRecord(""))
@@ -158,6 +163,14 @@ async def _start(parent: RunWriter, key: str, start: Start) -> str:
         await parent.check_owned()
         raise
     return start.path
+
+
+async def _resume(parent: RunWriter, key: str, path: str) -> None:
+    """Continue a child that a retry has left to its step."""
+    try:
+        await parent.retry_outages(partial(resume_child, parent.runs, path, key))
+    except Conflict as refusal:
+        raise MustPark(f"the child run {path} cannot continue: {refusal.message}") from refusal
 
 
 async def _wait_for_child(step: RunningStep, awaited: AwaitedChild) -> RunRecord:
