@@ -5,9 +5,10 @@ from contextlib import suppress
 from random import Random
 
 import pytest
-from virtual import until, virtual
+from virtual import simulate, until, virtual
 
 from coterie import App, CoterieError, Retry, first, gather, receive, step, step_key
+from coterie._core.node import Node, NodeConfig
 from coterie._ops.admin.run_details import run_values, show_run
 from coterie.access import Role, grant
 from coterie.errors import Conflict, Parked
@@ -17,6 +18,7 @@ from coterie.testing.replays import record_run, replay_run
 
 shop = App("shop")
 depot = App("depot")
+post = App("post")
 PARTNER = grant(depot, Role("partner"), to=["app:shop"])
 ONCE = Retry(attempts=1)
 bugs: set[str] = set()
@@ -138,6 +140,81 @@ async def test_a_child_starts_over_only_after_the_undone_step_before_it() -> Non
         await run.retry()
         await run.result()
     assert done == ["reserve", "label"]
+
+
+@post.workflow
+async def notify() -> None:
+    await step(do, "new mail" if "new text" in bugs else "mail")
+    await step(do, "send", retry=ONCE)
+
+
+async def refund() -> None:
+    await do("refund")
+
+
+async def fail_late(delay_s: float, has_undo: bool) -> None:
+    """Fail in two branches. A retry reaches the child only after its timer has run again."""
+
+    async def notify_later() -> None:
+        await asyncio.sleep(delay_s)
+        await step(notify, undo=refund if has_undo else None)
+
+    await gather(step(do, "check", retry=ONCE), notify_later())
+
+
+FAILS_LATE = post.workflow(name="fails_late")(fail_late)
+PARKS_LATE = post.workflow(name="parks_late", failed="park")(fail_late)
+
+
+@pytest.mark.parametrize("restart", [False, True])
+@virtual
+async def test_a_child_that_is_reached_late_gets_the_options_of_the_retry(restart: bool) -> None:
+    bugs.update({"check", "send"})
+    async with Cluster(post, nodes=1):
+        run = await FAILS_LATE.start(2, False)
+        assert await stopped(run) == "failed"
+        bugs.clear()
+        bugs.add("new text")
+        await run.retry(accept_changes=True, restart=restart)
+        assert await stopped(run) == "done"
+    assert done == ["mail", "check", "send"]
+
+
+@virtual
+async def test_a_cancellation_undoes_a_failed_step_that_the_retry_has_not_reached_yet() -> None:
+    bugs.update({"check", "send"})
+    async with Cluster(post, nodes=1):
+        run = await PARKS_LATE.start(5, True)
+        assert await stopped(run) == "parked"
+        bugs.clear()
+        await run.retry()
+        await asyncio.sleep(2)
+        await run.cancel()
+        assert await stopped(run) == "cancelled"
+    assert done == ["mail", "check", "refund"]
+
+
+@pytest.mark.ci
+def test_a_run_is_parked_if_its_child_expires_before_the_retry_reaches_it() -> None:
+    async def hours() -> None:
+        bugs.update({"check", "send"})
+        node = Node(post, NodeConfig(engine="memory://", http="off", lease_s=60, keep_runs_s=3600))
+        await node.start()
+        with Cluster.on(node):
+            run = await PARKS_LATE.start(4500, True)
+            await asyncio.sleep(4500)
+            assert await stopped(run) == "parked"
+            bugs.clear()
+            await run.retry()
+            await asyncio.sleep(4500)
+            with pytest.raises(Parked, match="cannot continue: it has expired"):
+                await run.result()
+            await run.cancel()
+            assert await stopped(run) == "cancelled"
+        await node.close()
+
+    simulate(hours)
+    assert done == ["mail", "check", "refund"]
 
 
 @virtual

@@ -10,7 +10,7 @@ from ..effects import StepRecord
 from ..effects.error_registry import ErrorRegistry
 from ..errors import InvalidArgument
 from ..runs.exceptions import MustPark
-from ..runs.journal import TASK_STEP, UNDO, OnRetry, read_detail, step_numbers
+from ..runs.journal import TASK_STEP, UNDO, read_detail, step_numbers
 from ..runs.state import RunRecord, Status
 from ..telemetry.secrets import conceal_inputs, without_inputs
 from .body import Continue
@@ -109,7 +109,7 @@ def _problem(workflow: WorkflowDefinition[..., Any], run: RunRecord, replayer: R
 
 
 def _is_kept(record: StepRecord | None) -> bool:
-    return record is not None and read_detail(record.detail).on_retry is OnRetry.REUSE
+    return record is not None and read_detail(record.detail).is_from_before_a_retry
 
 
 def _missing_undo(replayer: Replayer, records: Mapping[str, StepRecord]) -> str:

@@ -1,4 +1,4 @@
-"""Finds the undos of the steps that had finished before a retry, and that the body has not reached again.
+"""Finds the undos of the steps that had ended before a retry, and that the body has not reached again.
 
 A retry starts the timers again, so the run can end before it gets as far as before. A second body then runs
 ahead, on the recorded outcomes and without waiting. Nothing that it calls is executed. No I/O.
@@ -36,8 +36,10 @@ def find_left_behind(
         for _ in replayer.replay():
             pass
         _run_ahead(replayer, later)
+        # A step that had failed gets no outcome, so it stays open.
+        reopened = [call for call in replayer.body.open.values() if isinstance(call, StepCall) and call.undo]
     wanted = left_behind(records)
-    return [call for call in replayer.body.to_undo() if call.position in wanted]
+    return [call for call in (*reversed(reopened), *replayer.body.to_undo()) if call.position in wanted]
 
 
 def find_overtaken(replayer_of: Callable[[Records], Replayer], records: Records) -> list[StepCall]:

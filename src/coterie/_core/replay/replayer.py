@@ -7,7 +7,7 @@ from ..effects.error_registry import ErrorRegistry
 from ..errors import Diverged, InvalidArgument
 from ..runs.causes import Cause
 from ..runs.exceptions import MustPark
-from ..runs.journal import CANCEL, UNDO, OnRetry, StepDetail, is_undone, read_detail, step_numbers
+from ..runs.journal import CANCEL, UNDO, StepDetail, is_undone, read_detail, step_numbers
 from ..runs.state import RunRecord
 from .body import BODY_RAISED, Body
 from .commands import Recorded, StepCall, UndoCall, WaitCall
@@ -145,8 +145,8 @@ class Replayer:
             if position != target and not isinstance(call, UndoCall):
                 self._record_undo(target, record, detail)
             elif call is None and position != CANCEL:
-                is_from_before_a_retry = detail.on_retry is not None or detail.is_skipped
-                if not (detail.until and (is_from_before_a_retry or position in body.withdrawn)):
+                is_withdrawn = detail.until and (detail.is_skipped or position in body.withdrawn)
+                if not (is_withdrawn or detail.is_from_before_a_retry):
                     self._record_unmatched(position, record, detail)
             elif detail.interrupted and call is not None and target not in body.to_interrupt:
                 self._record_difference(
@@ -176,7 +176,7 @@ class Replayer:
         """Return whether the body has succeeded without reaching a step from before a retry again."""
         has_succeeded = self.body.ended is not None and self.body.ended.error is None
         detail = self._details.get(position)
-        return has_succeeded and detail is not None and detail.on_retry is OnRetry.REUSE
+        return has_succeeded and detail is not None and detail.is_from_before_a_retry
 
     def _record_unmatched(self, position: str, record: StepRecord, detail: StepDetail) -> None:
         """Handle a record that matches no open call. A call that differs only in arguments still gets it."""

@@ -60,7 +60,7 @@ def left_behind(records: Records) -> dict[str, StepRecord]:
     steps = {}
     for position, record in ordered_records(records).items():
         detail = read_detail(record.detail)
-        is_kept = detail.on_retry is OnRetry.REUSE and not detail.copied
+        is_kept = detail.is_from_before_a_retry and not detail.copied
         if is_kept and detail.needs_undo and not is_undone(records, position):
             steps[position] = record
     return steps
@@ -70,7 +70,7 @@ def check_nothing_left_behind(records: Records) -> None:
     """Park a run whose code no longer leads to such a step, and so to its undo."""
     if names := [repr(record.name) for record in left_behind(records).values()]:
         raise MustPark(
-            f"all steps were undone except for {', '.join(names)}, which had finished before the retry, "
+            f"all steps were undone except for {', '.join(names)}, which had ended before the retry, "
             "and which the body no longer calls. Restore the code and retry the run, or undo the rest by "
             "hand and terminate it"
         )

@@ -79,6 +79,11 @@ class StepDetail(msgspec.Struct, frozen=True, array_like=True, omit_defaults=Tru
     """In a start record, that the step counts as never called. The run then has the mark `SKIPS_STEPS`."""
 
     @property
+    def is_from_before_a_retry(self) -> bool:
+        """Whether this is the start record of a call that has ended once, and that a retry has reopened."""
+        return bool(self.until) and self.on_retry is not None
+
+    @property
     def is_start(self) -> bool:
         """Whether this is the start record of a step, which says only that the step has begun."""
         return bool(self.until and self.arguments)

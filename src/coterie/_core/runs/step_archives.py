@@ -106,9 +106,9 @@ async def _store_entries(writer: RunWriter, entries: list[_ArchivedEntry]) -> No
     await writer.commit(tuple(puts))
 
 
-def with_resume_entry(position: str, start: StepRecord, *, restart: bool) -> StepRecord:
+def with_resume_entry(position: str, start: StepRecord, options: bytes) -> StepRecord:
     """Add a `RESUME` entry to the archive of a step that a retry has reopened."""
-    resume = _ArchivedEntry(position + RESUME, StepRecord("", encode(restart)), was_blob=False)
+    resume = _ArchivedEntry(position + RESUME, StepRecord("", options), was_blob=False)
     entries = _read_archive(start.result) if start.result else []
     others = [entry for entry in entries if entry.name != resume.name]
     return replace(start, result=encode([*others, resume]))
