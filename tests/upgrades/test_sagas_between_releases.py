@@ -1,5 +1,6 @@
 """Sagas that one release has begun continue on the other, and no key acts again after its undo."""
 
+import asyncio
 import subprocess
 from pathlib import Path
 
@@ -98,3 +99,62 @@ async def test_sagas_continue_through_an_upgrade_and_its_rollback(tmp_path: Path
         await reaches(new, "trip/1", "done")
     [undone, booked] = keys("book")
     assert keys("unbook") == [undone] != [booked]
+
+
+POST = """
+import asyncio
+from pathlib import Path
+from coterie import App, Retry, gather, step
+from notes import note
+
+app = App("post")
+
+async def do(what: str) -> None:
+    if not Path("mended").exists():
+        raise KeyError(what)
+    await note(what)
+
+async def check(id: str) -> None:
+    await do(f"check {id}")
+
+@app.workflow
+async def notify(id: str) -> None:
+    await step(do, f"send {id}", retry=Retry(attempts=1))
+
+async def late(id: str) -> None:
+    async def notify_later() -> None:
+        await asyncio.sleep(1)
+        await step(notify, id)
+
+    await gather(step(check, id, retry=Retry(attempts=1)), notify_later())
+
+fails = app.workflow(name="fails")(late)
+parks = app.workflow(name="parks", failed="park")(late)
+
+if __name__ == "__main__":
+    from post import fails, parks
+    fails.options(id="1").sync.start("fails")
+    parks.options(id="1").sync.start("parks")
+"""
+
+
+async def test_a_rollback_keeps_a_retried_run_that_has_yet_to_reach_its_child(tmp_path: Path) -> None:
+    old = Program(tmp_path / "post.py", POST, old=True, COTERIE_HTTP="off")
+    new = Program(tmp_path / "post.py", POST, old=False, COTERIE_HTTP="off")
+
+    def statuses() -> list[str]:
+        return [new.show(run)["status"] for run in ("fails/1", "parks/1")]
+
+    with new.node():
+        new.start_work()
+        await until(lambda: statuses() == ["failed", "parked"], within_s=30, every_s=1)
+    (tmp_path / "mended").touch()
+    new.coterie("runs retry", "fails/1", "parks/1")
+
+    with old.node():
+        await asyncio.sleep(3)
+    assert statuses() == ["queued", "queued"]
+
+    with new.node():
+        await until(lambda: statuses() == ["done", "done"], within_s=30, every_s=1)
+    assert sorted(new.notes()) == ["check fails", "check parks", "send fails", "send parks"]

@@ -5,10 +5,11 @@ from contextlib import suppress
 from random import Random
 
 import pytest
-from virtual import simulate, until, virtual
+from virtual import deploy, simulate, until, virtual
 
 from coterie import App, CoterieError, Retry, first, gather, receive, step, step_key
 from coterie._core.node import Node, NodeConfig
+from coterie._ops.admin.run_changes import retry_runs
 from coterie._ops.admin.run_details import run_values, show_run
 from coterie.access import Role, grant
 from coterie.errors import Conflict, Parked
@@ -192,6 +193,40 @@ async def test_a_cancellation_undoes_a_failed_step_that_the_retry_has_not_reache
         await run.cancel()
         assert await stopped(run) == "cancelled"
     assert done == ["mail", "check", "refund"]
+
+
+@post.workflow(failed="park")
+async def stumbles() -> None:
+    async def notify_later() -> None:
+        await asyncio.sleep(1)
+        if "body" in bugs:
+            raise KeyError("body")
+        await asyncio.sleep(10)
+        await step(notify)
+
+    await gather(step(do, "check", retry=ONCE), notify_later())
+
+
+@virtual
+async def test_a_program_that_lacks_the_parent_also_leaves_a_late_child_to_its_step() -> None:
+    other = App("post")
+    other.workflow(notify.__wrapped__)
+    bugs.update({"check", "send"})
+    async with Cluster(post, nodes=1) as cluster:
+        run = await stumbles.start()
+        assert await stopped(run) == "parked"
+        bugs.clear()
+        await run.retry()
+        bugs.add("body")
+        assert await stopped(run) == "parked"
+        bugs.clear()
+        await deploy(cluster, other)
+        await retry_runs(cluster.nodes[0].runtime, [run.path])
+        await deploy(cluster, post)
+        await asyncio.sleep(5)
+        assert done == ["mail", "check"]
+        assert await stopped(stumbles.handle(run.id)) == "done"
+    assert done == ["mail", "check", "send"]
 
 
 @pytest.mark.ci
