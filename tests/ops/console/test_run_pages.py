@@ -88,6 +88,7 @@ def test_a_bug_is_found_and_its_run_continues_without_the_command_line(
         form.get_by_role("textbox", name="by").fill("ada")
         button(form, "Send").click()
         expect(form).to_be_hidden()
+        expect(status(page)).to_have_text("Parked")  # Until then, its error is in another group.
         page.locator("nav").get_by_role("link", name="Runs").click()
         panel(page, "Error groups").get_by_role("link", name="KeyError: 'fr'").click()
         expect(listed(page)).to_have_count(1)
