@@ -1,6 +1,5 @@
 """Sagas that one release has begun continue on the other, and no key acts again after its undo."""
 
-import asyncio
 import subprocess
 from pathlib import Path
 
@@ -150,11 +149,12 @@ async def test_a_rollback_keeps_a_retried_run_that_has_yet_to_reach_its_child(tm
         await until(lambda: statuses() == ["failed", "parked"], within_s=30, every_s=1)
     (tmp_path / "mended").touch()
     new.coterie("runs retry", "fails/1", "parks/1")
+    new.coterie("runs fork", "fails/1", "--id=fork")
 
     with old.node():
-        await asyncio.sleep(3)
+        await until(lambda: old.show("fails/fork")["status"] == "done", within_s=30, every_s=1)
     assert statuses() == ["queued", "queued"]
 
     with new.node():
         await until(lambda: statuses() == ["done", "done"], within_s=30, every_s=1)
-    assert sorted(new.notes()) == ["check fails", "check parks", "send fails", "send parks"]
+    assert sorted(new.notes()) == sorted(["check fails", "send fails"] * 2 + ["check parks", "send parks"])

@@ -9,6 +9,7 @@ from virtual import deploy, simulate, until, virtual
 
 from coterie import App, CoterieError, Retry, first, gather, receive, step, step_key
 from coterie._core.node import Node, NodeConfig
+from coterie._core.runs.client import Runs
 from coterie._ops.admin.run_changes import retry_runs
 from coterie._ops.admin.run_details import run_values, show_run
 from coterie.access import Role, grant
@@ -184,12 +185,13 @@ async def test_a_child_that_is_reached_late_gets_the_options_of_the_retry(restar
 @virtual
 async def test_a_cancellation_undoes_a_failed_step_that_the_retry_has_not_reached_yet() -> None:
     bugs.update({"check", "send"})
-    async with Cluster(post, nodes=1):
+    async with Cluster(post, nodes=1) as cluster:
         run = await PARKS_LATE.start(5, True)
         assert await stopped(run) == "parked"
         bugs.clear()
         await run.retry()
         await asyncio.sleep(2)
+        assert (await page_of(cluster, run.path)).would_undo == ["notify"]
         await run.cancel()
         assert await stopped(run) == "cancelled"
     assert done == ["mail", "check", "refund"]
@@ -227,6 +229,28 @@ async def test_a_program_that_lacks_the_parent_also_leaves_a_late_child_to_its_s
         assert done == ["mail", "check"]
         assert await stopped(stumbles.handle(run.id)) == "done"
     assert done == ["mail", "check", "send"]
+
+
+@virtual
+async def test_a_second_retry_beside_an_old_node_continues_a_late_child_only_once(monkeypatch) -> None:
+    bugs.update({"check", "send"})
+    async with Cluster(post, nodes=1) as cluster:
+        run = await stumbles.start()
+        assert await stopped(run) == "parked"
+        bugs.remove("check")
+        await run.retry()
+        bugs.add("body")
+        assert await stopped(run) == "parked"
+        bugs.remove("body")
+        monkeypatch.setattr("coterie._core.cluster.membership.block.__version__", "0.5.0")
+        await cluster.add()
+        await asyncio.sleep(1)
+        await run.retry()
+        assert await stopped(run) == "parked"
+        [child] = await notify.find()
+        assert (
+            await cluster.nodes[0].runtime.bindings[Runs].read(f"notify/{child.id}")
+        ).progress.retries == 1
 
 
 @pytest.mark.ci

@@ -17,6 +17,7 @@ from .body import Continue
 from .commands import Recorded
 from .definition import WorkflowDefinition
 from .replayer import Replayer
+from .saga_rules import left_behind
 
 
 class Replayed(msgspec.Struct):
@@ -74,10 +75,12 @@ def replay(
     body = replayer.body
     for call in replayer.begun():
         replayer.mark_undoable(call)
+    reached = {call.position: call.name for call in body.to_undo() if f"{call.position}{UNDO}" not in records}
+    unreached = [record.name for position, record in left_behind(records).items() if position not in reached]
     replayed = Replayed(
         _masked(_problem(workflow, run, replayer), workflow, run) or _missing_undo(replayer, records),
         [(call.position, call.name) for call in body.open.values()],
-        [call.name for call in body.to_undo() if f"{call.position}{UNDO}" not in records],
+        [*reversed(unreached), *reached.values()],
     )
     body.close()
     return replayed

@@ -13,7 +13,10 @@ from . import transitions
 from .client import Runs
 from .history import read_history
 from .journal import CANCEL, START_SUFFIX, UNDO, read_detail, step_numbers
-from .state import GIVEN_KEY, RunRequest, encode, path_of
+from .state import GIVEN_KEY, RESUMES_CHILDREN, RunRequest, encode, path_of
+
+_UNINHERITED_MARKS = (GIVEN_KEY, RESUMES_CHILDREN)
+"""A fork has its own keys and its own children."""
 
 
 async def fork(runs: Runs, path: str, step: str = "", id_: str = "") -> str:
@@ -45,7 +48,7 @@ async def fork(runs: Runs, path: str, step: str = "", id_: str = "") -> str:
         salt=now,
         context=context_of(None, principal_in(original.request.context)),
         attributes=original.request.attributes,
-        patches=tuple(each for each in original.request.patches if not each.startswith(GIVEN_KEY)),
+        patches=tuple(each for each in original.request.patches if not each.startswith(_UNINHERITED_MARKS)),
         timeout_s=original.request.timeout_s,
         deadline=deadline,
     )
