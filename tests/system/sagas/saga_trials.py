@@ -30,6 +30,7 @@ TOGETHER = 20
 """How many workflows share a cluster, and the crashes of its node."""
 MAX_ACTIONS = 6
 MAX_TICKS = 3000
+LEASE_S = 30
 UNDO_POLICY = RetryPolicy(attempts=2, longest_s=0.01)
 """The real one takes an hour to give up."""
 PATIENT_UNDO_POLICY = RetryPolicy(attempts=2, base_s=50, longest_s=50)
@@ -43,6 +44,7 @@ class Trial:
         self.options = lambda id_: {} if queue is None else {"queue": queue, "key": id_}
         self.cluster, self.tick_s = cluster, tick_s
         self.lock, self.crash = asyncio.Lock(), asyncio.Event()
+        self.kills = 0
         self.seen: Counter[str] = Counter()
         self.undo_policy = UNDO_POLICY
         self.senders: dict[str, asyncio.Task] = {}
@@ -63,6 +65,7 @@ class Trial:
         while await self.crash.wait():
             async with self.lock:
                 await self.cluster.kill(0)
+                self.kills += 1
                 self.crash.clear()
                 for order in orders.values():
                     order.is_fixed |= order.is_fixed_on_restart
@@ -167,8 +170,9 @@ class Trial:
                 assert not has_undone_pivot(order), "rule 4: a pivot that has undone itself binds the run"
 
     async def settled(self, run) -> str:
+        """Wait until a run stops. Each kill delays it by a lease, however short the ticks are."""
         ticks = 1.0
-        while ticks < MAX_TICKS:
+        while ticks < max(MAX_TICKS, (self.kills + 1) * LEASE_S / self.tick_s):
             await asyncio.sleep(ticks / 2 * self.tick_s)
             ticks *= 1.5
             async with self.lock:
@@ -216,7 +220,7 @@ def simulated(
     """Judge workflows in virtual time. `seen` counts how they have ended, and what the operator has done."""
 
     async def scenario() -> list[str]:
-        trial = Trial(Cluster(shop, bank, nodes=1, lease_s=30), tick_s=0.25, queue=queue)
+        trial = Trial(Cluster(shop, bank, nodes=1, lease_s=LEASE_S), tick_s=0.25, queue=queue)
         trial.seen = Counter() if seen is None else seen
         trial.undo_policy = undo_policy
         return await trial.run(programs)

@@ -9,7 +9,7 @@ import pytest
 import servers
 from saga_programs import Part, draw, draw_late_child
 from saga_shop import RELEASING, bank, shop
-from saga_trials import Trial, failures, shrunk, simulated, undo_policy_of
+from saga_trials import LEASE_S, Trial, failures, shrunk, simulated, undo_policy_of
 from seeds import SEED, nightly
 
 from coterie._core.worker.children import ChildStep
@@ -52,7 +52,7 @@ def test_random_workflows_keep_the_rules_if_a_retry_reaches_a_child_late() -> No
 )
 async def test_random_workflows_keep_the_rules_on_postgres(numbers: range) -> None:
     programs = [draw(FIRST - 1 - number) for number in numbers]
-    trial = Trial(Cluster(shop, bank, nodes=1, lease_s=30, engine=servers.postgres_url()), tick_s=0.05)
+    trial = Trial(Cluster(shop, bank, nodes=1, lease_s=LEASE_S, engine=servers.postgres_url()), tick_s=0.05)
     verdicts = await trial.run(programs)
     assert [
         f"{verdict}\n{program}" for program, verdict in zip(programs, verdicts, strict=True) if verdict
