@@ -22,6 +22,8 @@ from coterie.errors import CoterieError, Outcome
 
 HANG_S = 15.0
 """The timeout for an event that a check expects. It only detects hangs, and does not test speed."""
+_CHECK_S = 120.0
+"""The timeout for a whole check, which may make hundreds of commits on a busy or distant server."""
 _POLL_S = 0.005
 _QUIET_S = 0.15
 
@@ -107,7 +109,7 @@ class Report:
 
 
 async def run_check[F](
-    check: Check[F], factory: Callable[[], AbstractAsyncContextManager[F]], *, timeout_s: float = 30.0
+    check: Check[F], factory: Callable[[], AbstractAsyncContextManager[F]], *, timeout_s: float = _CHECK_S
 ) -> bool:
     """Run one check on a fixture of its own; return False if the engine does not make its promise.
 
@@ -126,7 +128,7 @@ async def run_suite[F](
     factory: Callable[[], AbstractAsyncContextManager[F]],
     *,
     only: str = "",
-    timeout_s: float = 30.0,
+    timeout_s: float = _CHECK_S,
     concurrency: int = 8,
 ) -> Report:
     """Run the checks of `suite` whose names match the pattern `only`, each on a fixture of its own.

@@ -42,8 +42,8 @@ class ScratchNamespaces:
         async with self._new_namespace() as (_, engine):
             has_store = engine.store is not None
             has_log = engine.log is not None
-        # The server may be far away, and has others to serve.
-        run = partial(run_suite, only=only, timeout_s=120, concurrency=2)
+        # The server has others to serve.
+        run = partial(run_suite, only=only, concurrency=2)
         if has_store:
             yield await run(StoreSuite(), partial(self._fixture, store_fixture))
         if has_log:

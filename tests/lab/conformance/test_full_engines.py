@@ -100,7 +100,7 @@ async def test_a_full_store(server) -> None:
             yield FullStoreFixture(stores.store, *steps)
 
     [check] = FullStoreSuite().checks()
-    assert await run_check(check, fixture, timeout_s=120)
+    assert await run_check(check, fixture)
 
 
 @pytest.mark.parametrize("server", [SQLITE, REDIS, ETCD])

@@ -1,5 +1,6 @@
 """The suites pass on correct stand-ins, and a named check catches each broken store."""
 
+import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any
@@ -7,6 +8,7 @@ from typing import Any
 import pytest
 from lab.conformance import LogFixture, LogSuite, StoreFixture, StoreSuite, Violation, run_check
 from msgspec.structs import replace
+from virtual import virtual
 
 from coterie._core.ports.store import Commit, Put
 
@@ -79,6 +81,19 @@ async def test_a_broken_store_is_caught(mutant: Any) -> None:
 async def test_the_unmutated_store_passes_the_checks(name: str) -> None:
     promised = await run_check(STORE_CHECKS[name], lambda: disk_store(DiskStore))
     assert promised == (name != "several_keys_are_refused")
+
+
+class Distant(DiskStore):
+    """A correct store whose commits take a fifth of a second."""
+
+    async def commit(self, commit: Commit) -> int:
+        await asyncio.sleep(0.2)
+        return await super().commit(commit)
+
+
+@virtual
+async def test_a_slow_store_is_not_reported_as_hanging() -> None:
+    assert await run_check(STORE_CHECKS["a_slow_watcher_catches_up"], lambda: disk_store(Distant))
 
 
 @pytest.mark.parametrize("name", LOG_CHECKS)
