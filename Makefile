@@ -15,10 +15,10 @@ PYTEST_WAITING := $(PYTEST) -n 4 --durations 25
 
 # The parts of scripts/install.sh that each target needs. A file in .venv records that a part is installed.
 installed = $(1:%=.venv/.installed-%)
-PREVIOUS_RELEASE := coterie-0.5
+PREVIOUS_RELEASE := coterie-0.6
 FOR_SLOW := console-tools $(PREVIOUS_RELEASE) system-packages tls-servers $(addprefix server-,pgbouncer redis)
 FOR_ALL := $(FOR_SLOW) more-system-packages anvil celery-tests client-generators compose containers coterie-0.3 coterie-0.4 \
-  integrations ledger-verifiers postgres-14 postgres-18 promtool varnish \
+  coterie-0.5 integrations ledger-verifiers postgres-14 postgres-18 promtool varnish \
   $(addprefix server-,cassandra consul etcd hadoop kafka lambda patroni rabbitmq spark valkey zookeeper)
 FOR_RUN := run $(addprefix server-,$(if $(findstring :,$(ENGINE)),,$(filter-out sqlite,$(subst +, ,$(ENGINE)))))
 

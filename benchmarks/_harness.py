@@ -22,7 +22,7 @@ from contextlib import contextmanager
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
-PREVIOUS = "coterie 0.5.0"
+PREVIOUS = "coterie 0.6.0"
 """The name of a candidate that runs on the previous release."""
 
 
@@ -174,9 +174,9 @@ def loop_factory() -> asyncio.AbstractEventLoop:
 
 def previous_source() -> Path:
     """Return the folder from which the previous release is imported. It runs on this Python too."""
-    source = Path(sys.prefix, "releases", "0.5", "checkout", "src")
+    source = Path(sys.prefix, "releases", "0.6", "checkout", "src")
     if not source.exists():
-        raise RuntimeError("the previous release is not installed; run scripts/install.sh coterie-0.5")
+        raise RuntimeError("the previous release is not installed; run scripts/install.sh coterie-0.6")
     return source
 
 

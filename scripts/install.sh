@@ -60,19 +60,20 @@ install_dev() {
     --group test --group dev --group bench --group docs --group engines
 }
 
-# install_coterie VERSION: an earlier release for tests/upgrades, as its users have it: on Python 3.11, with the
+# install_coterie VERSION: an earlier release for tests/upgrades, as its users have it: on its own Python, with the
 # libraries that it pinned. A shallow clone does not have its commit.
 install_coterie() {
-  local place=$VENV/releases/$1 python=$VENV/releases/python commit
+  local place=$VENV/releases/$1 python=$VENV/releases/python/bin/python commit
   case $1 in
     0.2) commit=1989725f ;;
     0.3) commit=9b3267f2 ;;
     0.4) commit=0bae92d2 ;;
     0.5) commit=59c4f4df ;;
+    0.6) commit=37de78e2 python=$BIN/python ;;
     *) fail "$0: there is no release $1." ;;
   esac
-  [ -x "$python/bin/python" ] || conda_install "$python" python=3.11
-  "$python/bin/python" -m venv --clear --without-pip "$place"
+  [ -x "$python" ] || conda_install "$VENV/releases/python" python=3.11
+  "$python" -m venv --clear --without-pip "$place"
   git archive --prefix=checkout/ "$commit" | tar -x -C "$place"
   # Without --no-config, the Django of our own pyproject.toml would override that of the release.
   pip_install "$place" --no-config --directory "$place/checkout" -c constraints.txt \
@@ -251,7 +252,7 @@ install_release_tools() {
   conda_install "$VENV/release/conda" actionlint=1.7
 }
 
-[[ ${1:--} != -* ]] || fail "usage: $0 PART...   for example: $0 run dev server-etcd coterie-0.5"
+[[ ${1:--} != -* ]] || fail "usage: $0 PART...   for example: $0 run dev server-etcd coterie-0.6"
 for part in "$@"; do
   [[ $part = run || -x $BIN/coterie ]] || fail "Install Coterie first: $0 run"
   echo "Installing $part ..."
@@ -259,7 +260,7 @@ for part in "$@"; do
     server-*) install_server "${part#server-}" ;;
     coterie-*) install_coterie "${part#coterie-}" ;;
     postgres-*) install_postgres "${part#postgres-}" ;;
-    server | coterie | postgres) fail "$0: name one, such as server-etcd, coterie-0.5 or postgres-14." ;;
+    server | coterie | postgres) fail "$0: name one, such as server-etcd, coterie-0.6 or postgres-14." ;;
     *)
       declare -F "install_${part//-/_}" >/dev/null || fail "$0: there is no part '$part'."
       "install_${part//-/_}"

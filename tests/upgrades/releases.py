@@ -12,7 +12,7 @@ from requirements import not_tested
 from coterie._core.version import PREVIOUS_RELEASE
 
 BOOKSHOP = Path(__file__).with_name("bookshop.py")
-RELEASES = ("0.3", "0.4", "0.5")
+RELEASES = ("0.3", "0.4", "0.5", "0.6")
 """The releases whose data this one opens."""
 
 

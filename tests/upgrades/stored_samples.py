@@ -2,8 +2,8 @@
 
 A sample never changes. After a release, add its own:
 
-    scripts/install.sh coterie-0.6
-    PYTHONPATH=.:tests .venv/bin/python tests/upgrades/stored_samples.py 0.6
+    scripts/install.sh coterie-0.7
+    PYTHONPATH=.:tests .venv/bin/python tests/upgrades/stored_samples.py 0.7
 """
 
 import gzip

@@ -12,7 +12,7 @@ from seeds import nightly
 pytestmark = pytest.mark.ci
 
 
-@pytest.mark.parametrize("release", [nightly("0.4"), "0.5"])
+@pytest.mark.parametrize("release", [nightly("0.4"), nightly("0.5"), "0.6"])
 def test_a_handler_continues_the_journal_of_any_attempt(release: str, tmp_path: Path) -> None:
     engine = f"sqlite:///{tmp_path}/engine.db"
     program = Path(__file__).with_name("handlers.py")

@@ -1,40 +1,36 @@
-"""The limits that the previous release does not know are refused while one of its nodes runs."""
+"""A node of the previous release obeys the limits that this one gives to a key."""
 
-import subprocess
 from pathlib import Path
 
 import pytest
 from release_programs import Program
+from virtual import until
 
 pytestmark = pytest.mark.ci
 
 PROGRAM = """
 from coterie import App
+from notes import note
 
 app = App("crm")
-syncs = app.queue("syncs", per_key=1{options})
+syncs = app.queue("syncs", per_key=1)
 
 @app.task(queue=syncs)
-async def sync() -> None: ...
+async def sync(customer: str) -> None:
+    await note(customer)
+
+if __name__ == "__main__":
+    for customer in "ab":
+        sync.options(key=customer).sync.start(customer)
 """
 
 
-def test_new_limits_wait_for_the_old_nodes_to_leave(
-    tmp_path: Path, capfd: pytest.CaptureFixture[str]
-) -> None:
-    file = tmp_path / "crm.py"
-    old, new = (Program(file, PROGRAM.format(options=""), old=old) for old in (True, False))
+async def test_an_old_node_leaves_a_paused_key_alone(tmp_path: Path) -> None:
+    old = Program(tmp_path / "crm.py", PROGRAM, old=True, COTERIE_HTTP="off")
+    new = Program(tmp_path / "crm.py", PROGRAM, old=False, COTERIE_HTTP="off")
     with old.node():
-        for command, *words in [
-            ("queues pause", "syncs", "--key=a"),
-            ("queues set", "syncs", "--key=a", "--concurrency=2"),
-            ("queues set", "syncs", "--per-key-per-s=2"),
-        ]:
-            with pytest.raises(subprocess.CalledProcessError):
-                new.coterie(command, *words)
-            assert "needs Coterie 0.6 on every node" in capfd.readouterr().err
-        for options in ", per_key_per_s=2", ", concurrency=2, release_while_waiting=True":
-            with pytest.raises(subprocess.CalledProcessError):
-                Program(file, PROGRAM.format(options=options), old=False).coterie("run")
-            assert "needs Coterie 0.6 on every node" in capfd.readouterr().err
-    assert "Paused the key" in new.coterie("queues pause", "syncs", "--key=a")
+        new.coterie("queues pause", "syncs", "--key=a")
+        new.start_work()
+        await until(lambda: old.notes() == ["b"])
+        new.coterie("queues resume", "syncs", "--key=a")
+        await until(lambda: old.notes() == ["b", "a"])

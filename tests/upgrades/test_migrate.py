@@ -129,40 +129,22 @@ def test_work_in_every_state_is_finished_after_its_node_was_killed(release: str,
     finish(empty)
 
 
-BYSTANDER = """
-from coterie import App
-
-app = App("bookshop")
-
-@app.task
-def unused() -> None: ...
-"""
-
-
 @pytest.mark.nightly
 @pytest.mark.servers
-def test_work_in_every_state_is_finished_after_a_rollback(empty: str, tmp_path: Path) -> None:
-    """As the guide asks, a new node still runs when the old one starts. It can do none of the work."""
+def test_work_in_every_state_is_finished_after_a_rollback(empty: str) -> None:
     run_bookshop(sys.executable, "begin", empty)
-    (tmp_path / "bystander.py").write_text(BYSTANDER)
-    command = [sys.executable, "-m", "coterie", "run", "bystander.py", "--http=off", "--json"]
-    with subprocess.Popen(command, cwd=tmp_path, env=environment(empty), stdout=subprocess.PIPE) as new_node:
-        try:
-            assert b'"error"' not in new_node.stdout.readline()
-            run_bookshop(python(old=True), "finish", empty)
-        finally:
-            new_node.kill()
+    run_bookshop(python(old=True), "finish", empty)
 
 
 @pytest.mark.nightly
 @needs_postgres
 def test_no_schema_is_migrated_under_a_node_that_is_too_old(postgres_url: str) -> None:
-    command = [python_of("0.4"), BOOKSHOP, "serve"]
+    command = [python_of("0.5"), BOOKSHOP, "serve"]
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
     with subprocess.Popen(command, env=environment(postgres_url), **pipes) as node:
         assert node.stdout.readline() == b"serving\n"
         before = dump(postgres_url, "--schema-only")
-        assert "stop all nodes that are older than Coterie 0.5" in run(postgres_url, "migrate").stderr
+        assert "stop all nodes that are older than Coterie 0.6" in run(postgres_url, "migrate").stderr
         assert dump(postgres_url, "--schema-only") == before
     assert run(postgres_url, "migrate").returncode == 0
 
@@ -274,7 +256,7 @@ def test_a_web_process_names_the_command_as_its_operators_type_it(tmp_path: Path
 
 def test_a_rollback_by_one_release_is_accepted(tmp_path: Path) -> None:
     url = f"sqlite:///{tmp_path}/bookshop.db"
-    store(url, {"format/5": b"", "format/release/0.7": b"0.6"})
+    store(url, {"format/5": b"", "format/release/0.8": b"0.7"})
     assert run(url, "migrate").returncode == 0
     assert run(url, "runs").returncode == 0
 
@@ -282,11 +264,11 @@ def test_a_rollback_by_one_release_is_accepted(tmp_path: Path) -> None:
 @pytest.mark.parametrize("command", ["migrate", "run --http=off"])
 def test_a_running_node_that_is_two_releases_behind_is_named(tmp_path: Path, command: str) -> None:
     url = f"sqlite:///{tmp_path}/bookshop.db"
-    member = {"id": "1", "name": "forgotten", "address": "", "version": "0.4.0"}
+    member = {"id": "1", "name": "forgotten", "address": "", "version": "0.5.0"}
     store(url, {"format/5": b"", "member/1": msgspec.msgpack.encode(member)})
     words = [sys.executable, "-m", "coterie", *command.split(), str(BOOKSHOP), f"--engine={url}"]
     refused = subprocess.run(words, capture_output=True, text=True, check=False, cwd=tmp_path)
-    assert "forgotten still runs Coterie 0.4.0" in refused.stderr
+    assert "forgotten still runs Coterie 0.5.0" in refused.stderr
 
 
 @pytest.mark.servers
@@ -299,8 +281,8 @@ def test_every_engine_records_the_release_and_the_previous_one_still_runs(empty:
     else:
         with running("serve", empty, old=False):
             pass
-    marker = with_store(empty, lambda opened: opened.get("bookshop/format/release/0.6"))
-    assert marker.value == b"0.5"
+    marker = with_store(empty, lambda opened: opened.get("bookshop/format/release/0.7"))
+    assert marker.value == b"0.6"
     with running("serve", empty, old=True) as node:
         pass
     assert node.returncode == 0

@@ -59,7 +59,7 @@ async def test_the_old_release_continues_what_the_new_one_has_recorded(tmp_path:
         await until(lambda: all(old.show(run)["status"] == "waiting" for run in runs))
         assert "KeyError: 'indexed'" in new.show("publish/1")["story"]
         (tmp_path / "indexed").touch()
-        new.coterie("runs retry", *runs)  # To the old release, a long backoff looks like a sleep.
+        old.coterie("runs retry", *runs)
         await until(lambda: all(old.show(run)["status"] == "parked" for run in runs))
 
     (tmp_path / "fixed").touch()

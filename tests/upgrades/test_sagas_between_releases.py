@@ -1,6 +1,5 @@
 """Sagas that one release has begun continue on the other, and no key acts again after its undo."""
 
-import subprocess
 from pathlib import Path
 
 import pytest
@@ -76,9 +75,6 @@ async def test_sagas_continue_through_an_upgrade_and_its_rollback(tmp_path: Path
     with old.node():
         old.start_work()
         await reaches(old, "trip/1", "parked")
-        with pytest.raises(subprocess.CalledProcessError):
-            new.coterie("runs retry", "trip/1")
-        assert "once all nodes are upgraded" in new.show("trip/1")["retry_refusal"]
 
     with new.node():
         new.coterie("runs signal", "go", "true", "order/0")
@@ -91,11 +87,9 @@ async def test_sagas_continue_through_an_upgrade_and_its_rollback(tmp_path: Path
     with fixed.node():
         fixed.coterie("runs signal", "go", "true", "order/1", "trip/1")
         await reaches(fixed, "order/1", "failed")
-        assert fixed.show("trip/1")["status"] == "queued"
+        await reaches(fixed, "trip/1", "done")
     assert len(keys("charge 1")) == len(keys("refund 1")) == 1
 
-    with new.node():
-        await reaches(new, "trip/1", "done")
     [undone, booked] = keys("book")
     assert keys("unbook") == [undone] != [booked]
 
@@ -137,7 +131,7 @@ if __name__ == "__main__":
 """
 
 
-async def test_a_rollback_keeps_a_retried_run_that_has_yet_to_reach_its_child(tmp_path: Path) -> None:
+async def test_a_rollback_continues_a_retried_run_that_has_yet_to_reach_its_child(tmp_path: Path) -> None:
     old = Program(tmp_path / "post.py", POST, old=True, COTERIE_HTTP="off")
     new = Program(tmp_path / "post.py", POST, old=False, COTERIE_HTTP="off")
 
@@ -153,8 +147,5 @@ async def test_a_rollback_keeps_a_retried_run_that_has_yet_to_reach_its_child(tm
 
     with old.node():
         await until(lambda: old.show("fails/fork")["status"] == "done", within_s=30, every_s=1)
-    assert statuses() == ["queued", "queued"]
-
-    with new.node():
         await until(lambda: statuses() == ["done", "done"], within_s=30, every_s=1)
     assert sorted(new.notes()) == sorted(["check fails", "send fails"] * 2 + ["check parks", "send parks"])

@@ -3,7 +3,7 @@
 import socket
 import sqlite3
 from collections.abc import Iterator
-from contextlib import ExitStack, closing
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -199,12 +199,9 @@ if __name__ == "__main__":
 async def test_a_parent_that_waits_in_the_engine_continues_after_a_rollback(tmp_path: Path) -> None:
     old = Program(tmp_path / "family.py", FAMILY, old=True, COTERIE_HTTP="off")
     new = Program(tmp_path / "family.py", FAMILY, old=False, COTERIE_HTTP="off")
-    with ExitStack() as new_node:
-        new_node.enter_context(new.node())
+    with new.node():
         new.start_work()
         await until(lambda: old.show("parent/1")["status"] == "waiting")
-        with old.node():
-            await until(lambda: new.show("parent/1")["status"] == "running", 15)
-            new_node.close()
-            old.coterie("runs signal", "approved", "true", "child/1")
-            await until(lambda: old.notes() == ["done"])
+    with old.node():
+        old.coterie("runs signal", "approved", "true", "child/1")
+        await until(lambda: old.notes() == ["done"])

@@ -416,12 +416,6 @@ class BaseTopic[E](TopicDefinition[E]):
         return self._subscribing("event batch", group=group, most=most, within_s=within_s, **options)
 
     def _subscribing(self, gives: HandlerArgument, **options: Any) -> SubscribeDecorator[Any]:
-        if "native" in options:
-            raise InvalidConfiguration(
-                "the option native= no longer exists",
-                hint="remove it: every subscription to a Kafka topic is now Kafka's own consumer group",
-            )
-
         _refuse_other_variant(gives, options["group"], options)
 
         def subscribe(handler: Callable[..., Awaitable[None]]) -> Subscription[E]:

@@ -26,20 +26,20 @@ async def add_record(cluster: Cluster, version: str, *, ttl_s: float) -> None:
 async def test_a_new_form_waits_for_the_last_node_of_the_previous_release() -> None:
     async with Cluster(App("shop"), nodes=1) as cluster:
         node = cluster.nodes[0].runtime
-        assert await all_nodes_understand(node, "0.6")
+        assert await all_nodes_understand(node, "0.7")
         assert not await all_nodes_understand(node, "0.10")
-        await add_record(cluster, "0.5.3", ttl_s=30)
+        await add_record(cluster, "0.6.3", ttl_s=30)
         await asyncio.sleep(1)
-        assert await all_nodes_understand(node, "0.5")
-        assert not await all_nodes_understand(node, "0.6")
-        await until(lambda: all_nodes_understand(node, "0.6"))
+        assert await all_nodes_understand(node, "0.6")
+        assert not await all_nodes_understand(node, "0.7")
+        await until(lambda: all_nodes_understand(node, "0.7"))
 
 
 @virtual
 async def test_a_node_waits_for_the_record_of_a_killed_old_node_but_not_for_ever() -> None:
     async with Cluster(App("shop"), nodes=1) as cluster:
-        await add_record(cluster, "0.4.0", ttl_s=30)
+        await add_record(cluster, "0.5.0", ttl_s=30)
         await cluster.add()
-        await add_record(cluster, "0.4.0", ttl_s=600)
-        with pytest.raises(InvalidConfiguration, match=r"the node old still runs Coterie 0\.4\.0"):
+        await add_record(cluster, "0.5.0", ttl_s=600)
+        with pytest.raises(InvalidConfiguration, match=r"the node old still runs Coterie 0\.5\.0"):
             await cluster.add()

@@ -18,7 +18,6 @@ from coterie.errors import (
     DeadlineExceeded,
     Fenced,
     InvalidArgument,
-    InvalidConfiguration,
     LeaseLost,
     NotRunning,
     Outcome,
@@ -644,11 +643,6 @@ async def test_locks_with_similar_names_are_independent(place: Place) -> None:
 def test_lock_names_that_cannot_be_keys_are_refused(name: Any) -> None:
     with pytest.raises(InvalidArgument, match="the name of a lock"):
         app.lock(name)
-
-
-def test_the_former_name_of_permits_is_refused_with_its_replacement() -> None:
-    with pytest.raises(InvalidConfiguration, match=r"(?s)places= .* removed.*use permits="):
-        app.semaphore("former", places=3)
 
 
 def test_invalid_semaphore_sizes_are_refused() -> None:

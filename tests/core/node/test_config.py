@@ -133,14 +133,3 @@ async def test_a_generated_node_name_fits_into_messages(monkeypatch: pytest.Monk
 def test_a_name_cannot_control_a_terminal() -> None:
     with pytest.raises(InvalidConfiguration, match="printable"):
         NodeConfig(name="a\x1b[2J")
-
-
-def test_a_removed_setting_is_refused_with_its_replacement(tmp_path: Path) -> None:
-    environment = {"COTERIE_RUNS_S": "7200"}
-    with pytest.raises(InvalidConfiguration, match="use COTERIE_KEEP_RUNS_S instead"):
-        resolve({}, environment, tmp_path)
-    config, _ = resolve({}, environment | {"COTERIE_KEEP_RUNS_S": "9000"}, tmp_path)
-    assert config.keep_runs_s == 9000
-    (tmp_path / "coterie.toml").write_text("work.workers = 3")
-    with pytest.raises(InvalidConfiguration, match="use processes instead"):
-        resolve({}, {}, tmp_path)

@@ -137,17 +137,6 @@ async def test_a_waiting_parent_keeps_its_own_timer(child_s: int, own_s: int) ->
         assert time.monotonic() - began < 102
 
 
-@virtual
-async def test_parents_return_when_a_node_joins_that_would_not_wake_them(monkeypatch) -> None:
-    async with FaultyCluster(app) as cluster:
-        run = await parent.start()
-        await has_left(run)
-        monkeypatch.setattr("coterie._core.cluster.membership.block.__version__", "0.5.0")
-        await cluster.add()
-        await asyncio.sleep(30)
-        assert (await run.status()).status == "running"
-
-
 async def test_the_test_helper_skips_the_sleep_of_a_child() -> None:
     assert await run_workflow(app, race, 86_400.0, 3 * 86_400.0, crash_at="") == 0
 

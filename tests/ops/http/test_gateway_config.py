@@ -44,24 +44,16 @@ def test_the_table_of_the_file_sets_all_but_address_and_token() -> None:
 
 
 @pytest.mark.parametrize(
-    ("name", "advice"),
-    [
-        ("allow_cross_site", "origins"),
-        ("body_timeout_s", "remove it"),
-        ("head_timeout_s", "remove it"),
-        ("heartbeat_s", "remove it"),
-        ("linger_s", "remove it"),
-        ("max_head_bytes", "remove it"),
-        ("stall_timeout_s", "remove it"),
-    ],
+    "name",
+    ["body_timeout_s", "head_timeout_s", "heartbeat_s", "linger_s", "max_head_bytes", "stall_timeout_s"],
 )
-def test_a_removed_setting_is_refused_with_advice(name: str, advice: str) -> None:
-    with pytest.raises(InvalidConfiguration, match=f"(?s){name}.*{advice}"):
+def test_a_fixed_limit_is_no_setting(name: str) -> None:
+    with pytest.raises(InvalidConfiguration, match=f"unknown setting '{name}'"):
         GatewayConfig.from_table({name: 7}, token="")
 
 
 @pytest.mark.parametrize("unknown", ["lingers_s", "xyz"])
-def test_no_hint_suggests_a_removed_setting(unknown: str) -> None:
+def test_no_hint_suggests_a_fixed_limit(unknown: str) -> None:
     with pytest.raises(InvalidConfiguration, match=unknown) as raised:
         GatewayConfig.from_table({unknown: 1}, token="")
     assert "linger_s" not in str(raised.value)

@@ -232,31 +232,7 @@ async def test_a_program_that_lacks_the_parent_also_leaves_a_late_child_to_its_s
 
 
 @virtual
-async def test_a_program_that_lacks_the_parent_leaves_a_late_child_after_an_upgrade(monkeypatch) -> None:
-    other = App("post")
-    other.workflow(notify.__wrapped__)
-    bugs.update({"check", "send"})
-    monkeypatch.setattr("coterie._core.cluster.membership.block.__version__", "0.5.0")
-    async with Cluster(post, nodes=1) as cluster:
-        run = await stumbles.start()
-        assert await stopped(run) == "parked"
-        bugs.remove("check")
-        await run.retry()  # Beside an old node, the child continues at once, and fails again.
-        bugs.add("body")
-        assert await stopped(run) == "parked"
-        bugs.clear()
-        monkeypatch.undo()
-        await deploy(cluster, other)
-        await retry_runs(cluster.nodes[0].runtime, [run.path])
-        await deploy(cluster, post)
-        await asyncio.sleep(5)
-        assert done == ["mail", "check"]
-        assert await stopped(stumbles.handle(run.id)) == "done"
-    assert done == ["mail", "check", "send"]
-
-
-@virtual
-async def test_a_second_retry_beside_an_old_node_continues_a_late_child_only_once(monkeypatch) -> None:
+async def test_a_second_retry_continues_a_late_child_only_once() -> None:
     bugs.update({"check", "send"})
     async with Cluster(post, nodes=1) as cluster:
         run = await stumbles.start()
@@ -266,9 +242,6 @@ async def test_a_second_retry_beside_an_old_node_continues_a_late_child_only_onc
         bugs.add("body")
         assert await stopped(run) == "parked"
         bugs.remove("body")
-        monkeypatch.setattr("coterie._core.cluster.membership.block.__version__", "0.5.0")
-        await cluster.add()
-        await asyncio.sleep(1)
         await run.retry()
         assert await stopped(run) == "parked"
         [child] = await notify.find()

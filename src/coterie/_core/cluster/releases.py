@@ -24,7 +24,7 @@ _EXPIRY_WAIT_S = 40
 
 
 async def all_nodes_understand(runtime: Runtime, release: str) -> bool:
-    """Return whether every node understands the stored forms that `release`, such as "0.6", has added.
+    """Return whether every node understands the stored forms that `release`, such as "1.2", has added.
 
     The answer covers only the nodes that run now. Processes that only start runs may be older, and a rollback
     may follow. So the previous release must still read such a form, or safely park its run.

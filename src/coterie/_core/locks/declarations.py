@@ -4,7 +4,6 @@ from collections.abc import Awaitable, Callable
 from datetime import timedelta
 
 from ..kernel.declarations import Declarations, checked_function, checked_name
-from ..no_effect import replaced_parameter
 from .coordination import WaitTime
 from .election import Election
 from .leaders import LeaderFunction
@@ -44,7 +43,6 @@ class CoordinationDeclarations(Declarations):
         lock.read._presence = lock.write._presence = self._presence
         return self._named("read-write lock", lock)
 
-    @replaced_parameter("places", "permits")
     def semaphore(self, name: str, permits: int, *, wait_s: WaitTime | timedelta = "auto") -> Semaphore:
         """Return the semaphore `name`, which up to `permits` tasks can hold concurrently. See `Semaphore`.
 

@@ -28,7 +28,6 @@ from ..kernel.settings.config import (
     check_lines,
     options_of,
 )
-from ..no_effect import REPLACED_SETTINGS, refuse_removed
 from ..ports.logins import LOGIN_SOURCES, login_of_url
 from ..ranges import check_known
 from ..system.paths import meant_path
@@ -155,7 +154,6 @@ def _resolve_in(
             raise InvalidConfiguration(
                 f"--{name.replace('_', '-')} belongs to an extension that the app does not use"
             )
-    _check_removed_variables(environ)
     file = read_file(path, extensions, strict=strict)
     settings = {name: _find(option, command_line, environ, file, path) for name, option in options.items()}
     if app is not None:
@@ -196,14 +194,6 @@ def _anchored(setting: Setting, home: Path) -> Setting:
         if not file.startswith(("/", "~")):
             value = f"{FILE_URL}{quote(str(home))}/{file}"
     return Setting(setting.option, value, setting.source)
-
-
-def _check_removed_variables(environ: Mapping[str, str]) -> None:
-    """Refuse a removed variable that stands without its replacement. Ignoring it would change the setting."""
-    for removed, replacement in REPLACED_SETTINGS.items():
-        variable = f"COTERIE_{removed.upper()}"
-        if variable in environ and OPTIONS[replacement].environment not in environ:
-            refuse_removed(variable, OPTIONS[replacement].environment)
 
 
 def _find(
@@ -377,8 +367,6 @@ def _check_key_table(
 ) -> None:
     """Raise `InvalidConfiguration` unless `key` is a setting of `table`. The error may suggest `others`."""
     where = f"under [{table}]" if table else "above all tables"
-    if key in REPLACED_SETTINGS:
-        refuse_removed(f"{key} in {path}", REPLACED_SETTINGS[key])
     check_known(key, (*others, *places), f"{path} has an unknown key {key!r} {where}")
     if (home := places.get(key, table)) != table:
         place = f"under [{home}]" if home else "above all tables"

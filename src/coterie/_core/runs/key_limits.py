@@ -9,7 +9,6 @@ from functools import partial
 
 import msgspec
 
-from ..cluster.releases import all_nodes_understand
 from ..effects import begin_step, recorded
 from ..errors import Conflict, InvalidArgument
 from ..ports.context import acting
@@ -41,18 +40,8 @@ async def list_key_limits(runs: Runs, queue: str, *, after: str = "", limit: int
     return {unquoted(entry.key.removeprefix(prefix)): _limits_in(entry) for entry in page.entries}
 
 
-async def check_understood(runs: Runs, what: str) -> None:
-    """Raise `Conflict` if a node would ignore `what`, which release 0.6 has added."""
-    if not await all_nodes_understand(runs.runtime, "0.6"):
-        raise Conflict(
-            f"{what} needs Coterie 0.6 on every node, because older nodes would ignore it",
-            hint="finish the upgrade first. `coterie status` shows the release of each node",
-        )
-
-
 async def check_enforceable(runs: Runs, what: str) -> None:
-    """Like `check_understood`, for a limit that the engine's claims must obey too."""
-    await check_understood(runs, what)
+    """Raise `Conflict` if the engine's claims would ignore the limit `what`."""
     if isinstance(runs.storage, TableStorage) and not await runs.storage.table.has_key_limits():
         raise Conflict(f"{what} needs newer tables in the engine", hint="run `coterie migrate TARGET`")
 

@@ -7,31 +7,25 @@
 A marked child that ends or is parked wakes its parent in the same commit. That commit checks the entry and
 the parent's record, so no child settles unseen between those steps. A quick child is never marked, and pays
 nothing.
-
-Nodes of older releases wake no parent. While one is a member, parents stay in memory and poll.
 """
 
 from collections.abc import Collection, Mapping
-from contextlib import aclosing, suppress
+from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from ..cluster.members import Member
-from ..cluster.releases import understands
 from ..effects import read_record
-from ..errors import Conflict, NotFound
+from ..errors import Conflict
 from ..maps.batches import read_many
 from ..ports.store import Check, Commit, Entry, Put
 from ..ranges import DAY_S
 from ..storage.commits import items_per_commit
 from . import transitions
 from .client import Runs
-from .filters import Filter
 from .search import read_runs
-from .state import Parent, RunRecord, Status, StoredRun, encode
-from .storage import PAGE
+from .state import Parent, RunRecord, StoredRun, encode
 from .writer import RunWriter
 
 UNCONFIRMED_S = 20.0
@@ -39,7 +33,7 @@ UNCONFIRMED_S = 20.0
 _MAX_POLL_S = 600.0
 """How long a parent that has left a crowded node may take to notice a child that cannot wake it."""
 _MIN_RECHECK_S = 3600.0
-"""Other parents look at their children after this time, or their age, or a day. That covers a rollback."""
+"""Other parents look at their children after this time, or their age, or a day."""
 _MARK = b"\0awaited"
 """Replaces the id of the child as the result in its entry."""
 
@@ -71,20 +65,8 @@ class Waking(NamedTuple):
 # The parent's side.
 
 
-def wakes_parents(node: Member) -> bool:
-    """Return whether a node wakes the parent of every child that it ends."""
-    return not node.workflows or understands(node, "0.6")
-
-
-def do_all_nodes_wake_parents(runs: Runs) -> bool:
-    """Return whether no node of an older release can end a child."""
-    return all(map(wakes_parents, runs.nodes))
-
-
 async def may_leave(runs: Runs, children: Collection[AwaitedChild]) -> bool:
-    """Return whether the children make progress without their parent, and will wake it."""
-    if not do_all_nodes_wake_parents(runs):
-        return False
+    """Return whether the children make progress without their parent."""
     return _need_no_loan(children, await read_runs(runs, [each.path for each in children if each.lender]))
 
 
@@ -126,7 +108,7 @@ async def next_look_at(parent: RunWriter, children: Collection[AwaitedChild]) ->
         return None
     now = runs.clock.time()
     age_s = now - parent.run.progress.began
-    if do_all_nodes_wake_parents(runs) and _need_no_loan(children, found):
+    if _need_no_loan(children, found):
         return now + min(max(_MIN_RECHECK_S, age_s), DAY_S)
     return now + min(max(UNCONFIRMED_S, age_s / 10), _MAX_POLL_S)
 
@@ -156,17 +138,3 @@ async def waking_of(runs: Runs, parent: Parent, entry: Entry) -> Waking:
     woken = transitions.wake(stored.run, at=runs.clock.time())
     change = runs.storage.change(stored.run, stored.version, woken)
     return Waking(Commit(change.puts, change.deletes, (unchanged, *change.checks)), woken)
-
-
-async def wake_all_parents(runs: Runs) -> None:
-    """Wake the parents that rely on their children, because a node of an older release has joined."""
-
-    def wake(run: RunRecord) -> RunRecord | None:
-        return transitions.wake(run, at=runs.clock.time()) if run.wait.children else None
-
-    async with aclosing(runs.storage.find(Filter(statuses=(Status.WAITING,)), PAGE)) as pages:
-        async for page in pages:
-            for run in page:
-                if run.wait.children:
-                    with suppress(NotFound):
-                        await runs.update(run.path, wake)

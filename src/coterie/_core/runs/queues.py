@@ -119,7 +119,7 @@ class Queue(Synchronous):
 
         Raises:
             InvalidArgument: The key or a limit is invalid.
-            Conflict: A node of an older release would ignore the limits.
+            Conflict: The engine's tables need `coterie migrate`.
         """
         check_key_limits(key, concurrency, per_s)
         await _keys(self).change(self, key, concurrency=concurrency, per_s=per_s)

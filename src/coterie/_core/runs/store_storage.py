@@ -321,7 +321,7 @@ class StoreStorage:
         return keys
 
     async def _is_current(self, index: Entry, path: str) -> bool:
-        """Delete an entry that its run no longer has. A node of release 0.5 leaves that kind behind."""
+        """Delete an entry that its run no longer has. Older data has such entries."""
         record = await self._store.get(self._keys.record(path))
         runs = [] if record is None else decode_readable({record.key: record.value})
         if any(index.key in self.indexes(run) for run in runs):

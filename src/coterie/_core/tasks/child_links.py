@@ -9,7 +9,6 @@ import asyncio
 import msgspec
 from msgspec.structs import replace
 
-from ..cluster.releases import all_nodes_understand
 from ..effects import StepRecord, read_record
 from ..errors import NotFound
 from ..replay import saga_rules
@@ -111,9 +110,9 @@ class StaleLinks:
         return self._journals[key]
 
 
-async def with_key_of_step(runs: Runs, start: Start, step_key: str) -> Start:
+def with_key_of_step(start: Start, step_key: str) -> Start:
     """Give the start of an undo the key of its step, if it starts a task. A workflow has no key."""
-    if start.workflow.has_body or not await all_nodes_understand(runs.runtime, "0.6"):
+    if start.workflow.has_body:
         return start
     return replace(start, given_key=step_key)
 
@@ -131,7 +130,7 @@ async def may_have_acted(runs: Runs, run: RunRecord) -> bool:
     for position, step in saga_rules.steps_not_undone(records).items():
         if saga_rules.has_left_effect(run, step, runs.errors):
             return True
-        # The records of release 0.5 say of every failed child that it has had no effect.
+        # Older records say of every failed child that it has had no effect.
         path = linked_child(runs.keys, run, position, records[position])
         if path and (child := await runs.get(path)) and await may_have_acted(runs, child.run):
             return True

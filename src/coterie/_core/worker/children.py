@@ -66,7 +66,7 @@ class ChildStep(StepKind):
             stale = await parent.retry_outages(partial(step.run.stale_link_of, start.path))
             start = replace(start, supersedes=stale)
         if step.key.endswith(UNDO):
-            start = await parent.retry_outages(partial(with_key_of_step, parent.runs, start, step.step_key))
+            start = with_key_of_step(start, step.step_key)
         start = with_inherited_context(workflow.presence, start)
         path = await parent.retry_outages(partial(_start, parent, step.key + CHILD, start))
         if step.key + RESUME in parent.journal.keys:

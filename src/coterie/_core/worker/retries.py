@@ -10,7 +10,6 @@ from functools import partial
 from typing import Literal, Protocol
 
 from ..cluster.claims import Lost
-from ..cluster.releases import all_nodes_understand
 from ..effects import Again, Execution, RetryPolicy, is_outage
 from ..effects.error_registry import drop_tracebacks
 from ..errors import CoterieError, Diverged, RemoteError
@@ -160,11 +159,4 @@ async def _kept_in_backoff(runs: Runs, routing: Routing) -> Literal["nothing", "
     own = await read_key_limits(runs, queue.name, routing.key)
     if (own.concurrency or queue.per_key) != 1:
         return "nothing"
-    # An older node sees only slots. Keeping one costs the other keys nothing, unless they share a limit.
-    if (
-        queue.concurrency is None
-        and queue.rate is None
-        and not await all_nodes_understand(runs.runtime, "0.6")
-    ):
-        return "slot"
     return "key"

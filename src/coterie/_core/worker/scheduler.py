@@ -12,13 +12,12 @@ from contextlib import aclosing
 from functools import partial
 from typing import NoReturn
 
-from ..cluster.members import EventKind, MemberEvent
+from ..cluster.members import MemberEvent
 from ..concurrency.background import wait_at_most
 from ..runs import transitions
 from ..runs.client import Runs
 from ..runs.expiry import has_timed_out, time_out
 from ..runs.hints import POLL_S
-from ..runs.parents import do_all_nodes_wake_parents, wake_all_parents, wakes_parents
 from ..runs.ready_queues import ReadyQueue
 from ..runs.state import ON_TIMER
 from ..runs.storage import FIRST_PAGE, TimedRun
@@ -42,7 +41,6 @@ class Scheduler:
         self._last_pass_at = -math.inf
         """The time at which the previous pass read its last page of timers."""
         self._woken = asyncio.Event()
-        self._older_node_joined = asyncio.Event()
 
     def wake(self) -> None:
         """Read the timers now, because one may be due before the next poll."""
@@ -56,8 +54,6 @@ class Scheduler:
 
     def on_member_event(self, event: MemberEvent) -> None:
         """Read the timers now if the change has perhaps made this node a timekeeper."""
-        if event.kind is EventKind.JOINED and not wakes_parents(event.member):
-            self._older_node_joined.set()
         if self._timekeeping.is_mine:
             self.wake()
 
@@ -70,14 +66,6 @@ class Scheduler:
             if self._timekeeping.is_mine:
                 wait_s = min(wait_s, self._next_at - self._runs.clock.time())
             await wait_at_most(self._woken, wait_s)
-
-    async def guard_parents(self) -> NoReturn:
-        """Wake the waiting parents whenever a node appears that would not wake them."""
-        while True:
-            self._older_node_joined.clear()
-            if not do_all_nodes_wake_parents(self._runs):
-                await wake_all_parents(self._runs)
-            await self._older_node_joined.wait()
 
     async def _fire_due(self) -> float:
         """Fire the timers that are due, and return the time at which to check again."""

@@ -121,7 +121,7 @@ class Worker:
         self._controls.on_change = self._fetcher.recheck
 
     async def _check_queues(self) -> None:
-        """Refuse to start with a limit that other nodes, or the engine's claims, would break."""
+        """Refuse to start with a limit that the engine's claims would break."""
         for queue in self._runtime.app.declared(Queue).values():
             if queue.per_key_per_s or queue.release_while_waiting:
                 option = "per_key_per_s" if queue.per_key_per_s else "release_while_waiting"
@@ -136,7 +136,6 @@ class Worker:
         self._background.run("the controls of the queues", self._controls.follow)
         self._fetching.run("claiming runs", self._fetcher.run)
         self._background.run("the timers of runs", self._scheduler.run)
-        self._background.run("parents beside older nodes", self._scheduler.guard_parents)
         self._background.run("runs without a node", self._rescuer.run)
 
     async def retire(self) -> None:

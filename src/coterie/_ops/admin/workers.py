@@ -17,7 +17,7 @@ from coterie._core.runs.ready_queues import EXTERNAL, Need
 from coterie._core.runs.search import read_runs
 from coterie._core.runs.state import RunRecord, Status
 
-from ..reports.deaths import Death, MissingNode, successors
+from ..reports.deaths import MissingNode
 from ..reports.health import HEALTH, Health, missing_nodes
 from .registry import query
 
@@ -69,10 +69,7 @@ async def list_workers(runtime: Runtime) -> WorkerList:
     )
     workers = [_summary_of(member, responses.answered.get(member)) for member in members]
     reports = list(responses.answered.values())
-    dead = [_dead_summary(each) for each in missing_nodes(reports, members) if each.member.workflows]
-    deaths = [death for health in reports for death in health.deaths]
-    workers += dead
-    workers += _reported_by_older_nodes(deaths, members, dead)
+    workers += [_dead_summary(each) for each in missing_nodes(reports, members) if each.member.workflows]
     return WorkerList(sorted(workers, key=lambda worker: worker.name), unserved)
 
 
@@ -93,21 +90,6 @@ def _celery_summary(worker: ExternalWorker, heard_s: float | None, *, is_silent:
 
 def _dead_summary(node: MissingNode) -> WorkerSummary:
     return msgspec.structs.replace(_summary_of(node.member, None), heard_s=node.ago_s, is_dead=True)
-
-
-def _reported_by_older_nodes(
-    deaths: Sequence[Death], members: Sequence[Member], known: Sequence[WorkerSummary]
-) -> list[WorkerSummary]:
-    """Return the dead Celery workers that are not `known`, because older releases report only deaths."""
-    replaced = successors(deaths, members)
-    listed = {each.name for each in known}
-    dead = []
-    for death in sorted(deaths, key=lambda death: death.ago_s):
-        if death.worker is not None and death.name not in listed and death.id not in replaced:
-            summary = _celery_summary(death.worker, death.ago_s, is_silent=True)
-            dead.append(msgspec.structs.replace(summary, is_dead=True))
-        listed.add(death.name)
-    return dead
 
 
 def has_silent_worker(member: Member, health: Health) -> bool:

@@ -15,7 +15,6 @@ from coterie._core.cluster.node_requests import TIMEOUT_S
 from coterie._core.effects import OUTAGES
 from coterie._core.kernel.command_line import CommandLine
 from coterie._core.kernel.runtime import Runtime
-from coterie._core.no_effect import refuse_removed
 from coterie._core.ranges import check_known
 
 from ..doctor.checks import CHECKS, Finding
@@ -50,8 +49,6 @@ def diagnose(
     """
     known = [*CHECKS, *(name for each in program.app._extensions for name in each.checks)]
     for name in ignore:
-        if name in {"actor_waiting", "handler_waiting"}:
-            refuse_removed(f"the check {name}", "--ignore long_wait")
         check_known(name, known, f"--ignore: there is no check {name!r}")
     try:
         found = program.run(_examine)

@@ -23,7 +23,7 @@ class Death(msgspec.Struct, frozen=True):
     address: str = ""
     worker: ExternalWorker | None = None
     successor: str = ""
-    """The name of the node that has replaced it. Nodes of older releases report none."""
+    """The name of the node that has replaced it, if any."""
 
 
 class MissingNode(msgspec.Struct, frozen=True):

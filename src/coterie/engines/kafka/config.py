@@ -69,11 +69,6 @@ class KafkaConfig(ClientConfig):
         if parts.scheme not in {"kafka", "kafkas"} or parts.fragment or parts.path.strip("/"):
             raise InvalidConfiguration("invalid Kafka URL", hint="write kafka://host:9092,host:9092")
         own = () if external else ("prefix", "replicas", "sync")
-        if "assignor" in parse_qs(parts.query):
-            raise InvalidConfiguration(
-                "the option assignor= no longer exists",
-                hint="use partition.assignment.strategy=, or group.protocol=consumer",
-            )
         dotted = [name for name in parse_qs(parts.query, keep_blank_values=True) if "." in name]
         options = options_of(parts, ("mechanism", *CERTIFICATES, *own, *dotted))
         passed: Options = {name: options.pop(name) for name in dotted}

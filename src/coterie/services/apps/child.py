@@ -47,7 +47,7 @@ from coterie.errors import (
 )
 
 from .exported import ExportedRuns, RunReport
-from .transport import NEEDS_OPERATOR, NoRoute
+from .transport import NEEDS_OPERATOR
 
 _log = logging.getLogger("coterie.workflows")
 
@@ -142,8 +142,7 @@ class RemoteChild:
             await self._store(RemoteWait(self._name, await self._clock.now()))  # The timeout begins again.
             await self._store_end(replace(self._end, is_retrying=True))
         try:
-            with suppress(NoRoute):  # The provider runs release 0.5, and its team must retry the run.
-                await self._retrying(partial(self._runs.retry, self._id, retries, self._end.may_restart))
+            await self._retrying(partial(self._runs.retry, self._id, retries, self._end.may_restart))
         except CoterieError as error:
             raise self._lost_track(error) from None
 
@@ -164,12 +163,9 @@ class RemoteChild:
         call, token = enter(key=self._id)
         call.metadata = replace(call.metadata or Metadata(), key_age_s=age_s)
         try:
-            try:
-                await self._runs.start_step(
-                    self._arguments, self._id, self._step.step_key if self._is_undo else ""
-                )
-            except NoRoute:  # The provider may run release 0.5.
-                await self._runs.start(self._arguments, self._id)
+            await self._runs.start_step(
+                self._arguments, self._id, self._step.step_key if self._is_undo else ""
+            )
         except CoterieError as error:
             if error.outcome is Outcome.UNKNOWN:
                 self._may_have_started = True
