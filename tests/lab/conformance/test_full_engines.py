@@ -79,6 +79,19 @@ async def redis(server: str = "redis") -> AsyncIterator[tuple]:
 
 
 @asynccontextmanager
+async def redis_with_a_cache(server: str = "redis", *, pages: int = 5) -> AsyncIterator[tuple]:
+    """Another program has keys with an expiry, in a database of its own. 1,000 pages fill the server."""
+    settings = {"maxmemory": str(20 * MEGABYTE), "maxmemory-policy": "volatile-lru"}
+    async with lab.start(server, settings=settings) as cluster:
+        async with Redis.from_url(f"redis://{cluster.addresses[0]}/1") as cache:
+            filling = cache.pipeline(transaction=False)
+            for page in range(pages):
+                filling.set(f"page:{page}", bytes(20_000), ex=3600)
+            await filling.execute()
+        yield cluster.url, nothing, nothing
+
+
+@asynccontextmanager
 async def etcd() -> AsyncIterator[tuple]:
     async with lab.start("etcd", settings={"quota-backend-bytes": str(20 * MEGABYTE)}) as cluster:
         yield cluster.url, nothing, partial(reclaim_space, cluster.url)
@@ -89,6 +102,10 @@ SQLITE = pytest.param(sqlite, marks=pytest.mark.ci)
 POSTGRES = pytest.param(postgres, marks=[NIGHTLY, pytest.mark.servers("postgres")])
 REDIS = pytest.param(redis, marks=[pytest.mark.ci, pytest.mark.servers("redis")])
 VALKEY = pytest.param(partial(redis, "valkey"), marks=[NIGHTLY, pytest.mark.servers("valkey")], id="valkey")
+FEW_EXPIRE = pytest.param(redis_with_a_cache, marks=REDIS.marks, id="redis with a few keys that expire")
+FULL_CACHE = pytest.param(
+    partial(redis_with_a_cache, "valkey", pages=1200), marks=VALKEY.marks, id="valkey with a full cache"
+)
 ETCD = pytest.param(etcd, marks=[NIGHTLY, pytest.mark.servers("etcd")])
 
 
@@ -103,7 +120,7 @@ async def test_a_full_store(server) -> None:
     assert await run_check(check, fixture)
 
 
-@pytest.mark.parametrize("server", [SQLITE, REDIS, ETCD])
+@pytest.mark.parametrize("server", [SQLITE, REDIS, FEW_EXPIRE, FULL_CACHE, ETCD])
 async def test_the_doctor_warns_while_writes_still_succeed(server) -> None:
     app = App("archive")
     files = app.map("files", bytes)
@@ -117,13 +134,29 @@ async def test_the_doctor_warns_while_writes_still_succeed(server) -> None:
 
 @pytest.mark.ci
 @pytest.mark.servers("redis")
-async def test_redis_refuses_new_runs_while_it_still_has_room_for_its_backlog() -> None:
+@pytest.mark.parametrize("forbidden", [(), ("-memory", "-config")], ids=["all commands", "managed"])
+async def test_redis_accepts_runs_beside_a_cache_that_keeps_it_full(forbidden: tuple[str, ...]) -> None:
     app = App("archive")
 
     @app.task
     async def store(_document: bytes) -> None: ...
 
-    async with redis() as (url, *_):
+    async with redis_with_a_cache(pages=1200) as (url, *_), Redis.from_url(url.partition("?")[0]) as admin:
+        assert (await admin.info("stats"))["evicted_keys"]
+        await admin.execute_command("ACL", "SETUSER", "ann", "on", ">a", "~{coterie}:*", "+@all", *forbidden)
+        async with running(app, url.replace("//", "//ann:a@")) as node:
+            assert "engine_nearly_full" not in await findings(node)
+            await results(*[await store.start(os.urandom(50_000)) for _ in range(10)])
+
+
+@pytest.mark.parametrize("server", [REDIS, FEW_EXPIRE])
+async def test_redis_refuses_new_runs_while_it_still_has_room_for_its_backlog(server) -> None:
+    app = App("archive")
+
+    @app.task
+    async def store(_document: bytes) -> None: ...
+
+    async with server() as (url, *_):
         runs = []
         async with app.connect(url):
             with suppress(Overloaded):

@@ -2,7 +2,8 @@
 
 Operations are Lua scripts, which the server runs atomically. Start with `store` and `log`, and read `scripts`
 beside them. `server` inspects the server's settings, because the guarantees depend on them.
-`client` sends the scripts, and `follower` reads their changes back for watches.
+`client` sends the scripts, and `follower` reads their changes back for watches. `memory` tells how full the
+server is.
 """
 
 from coterie.engines.api import EngineDescriptor

@@ -149,10 +149,10 @@ class RedisClient:
         except ResponseError as error:
             raise self._refused(error) from error
 
-    async def info(self, section: str) -> bytes:
-        """Return a section of the server's `INFO`. Raises as `run` does."""
+    async def info(self, *sections: str) -> bytes:
+        """Return sections of the server's `INFO`. Raises as `run` does."""
         try:
-            return bytes(await self._call("INFO", section))
+            return bytes(await self._call("INFO", *sections))
         except ResponseError as error:
             raise self._refused(error) from error
 

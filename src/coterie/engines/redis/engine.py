@@ -17,14 +17,13 @@ from .config import RedisConfig
 from .follower import RedisFollower
 from .guarantees import guarantees
 from .log import RedisLog
+from .memory import HALF_FULL, NEARLY_FULL, MemoryGauge
 from .scripts import FORGET_CHANGES, SWEEP
-from .server import ServerFacts, ServerInspector, parse_info
+from .server import ServerFacts, ServerInspector
 from .store import RedisStore
 
 _MAX_SWEEP_PAUSE_S = 0.5
 """The longest pause between checks for expired leases, since other clients may grant shorter ones."""
-_NEARLY_FULL = 0.9
-"""The share of `maxmemory` from which new runs are refused."""
 _POLL_S = 0.5
 _FULL_POLL_S = 0.05
 
@@ -40,6 +39,7 @@ class RedisEngine:
         self.client: RedisClient = client
         self._version = server.version
         self._max_waiting = config.max_waiting
+        self._memory = MemoryGauge(client)
         self._background = Background(entropy.random)
         self._follower = RedisFollower(config, self._background)
         store, log = guarantees(server.durability, server.notes)
@@ -68,10 +68,7 @@ class RedisEngine:
 
     async def space(self) -> Space | None:
         """See `HasSpace`."""
-        facts = parse_info(await self.client.info("memory"))
-        limit = int(facts.get("maxmemory", 0))
-        used = int(facts.get("used_memory", 0)) - int(facts.get("mem_not_counted_for_evict", 0))
-        return Space(used, limit, "maxmemory") if limit else None
+        return await self._memory.read()
 
     async def _watch_memory(self) -> NoReturn:
         while True:
@@ -79,10 +76,10 @@ class RedisEngine:
             with suppress(CoterieError):
                 if (space := await self.space()) is not None:
                     share = space.used / space.limit
-                self.store.is_nearly_full = share >= _NEARLY_FULL
+                self.store.is_nearly_full = share >= NEARLY_FULL
                 if self.store.is_nearly_full:
                     await self.client.run(FORGET_CHANGES)
-            await asyncio.sleep(_FULL_POLL_S if share >= _NEARLY_FULL / 2 else _POLL_S)
+            await asyncio.sleep(_FULL_POLL_S if share >= HALF_FULL else _POLL_S)
 
     def queues(self) -> Iterable[Usage]:
         """Return the length and the limit of each request queue."""

@@ -270,6 +270,23 @@ Returns the revision, in how many microseconds the next lease ends, and the epoc
 FORGET_CHANGES = Script(_PRELUDE + "return call('XTRIM', CHANGES, 'MAXLEN', 8)")
 """Frees the copies of values that are kept for watches. A watch that is behind begins with a snapshot."""
 
+MEASURE = Script(
+    _PRELUDE
+    + """
+local bytes = 0
+local function add(key, samples)
+  bytes = bytes + (tonumber(redis.pcall('MEMORY', 'USAGE', key, 'SAMPLES', samples)) or 0)
+end
+add(KV, 4096)
+if bytes == 0 and call('EXISTS', KV) == 1 then return '0' end
+for _, key in ipairs({ORDER, FENCES, ENDS, TTLS, HELD, CHANGES, APPENDED}) do add(key, 256) end
+local partitions = call('HGETALL', NEXT)
+for index = 1, #partitions, 2 do add(p..'log/'..partitions[index], 16) end
+return text(bytes)
+"""
+)
+"""Estimates the bytes that the engine's keys take, from samples. It is 0 if `MEMORY USAGE` is forbidden."""
+
 CREATE = Script(
     _PRELUDE
     + """
