@@ -154,7 +154,9 @@ class Space(msgspec.Struct, frozen=True):
     setting: str
     """What sets the limit, such as "maxmemory"."""
     is_history_kept: bool = False
-    """Whether deleted data stays, because the server refuses to compact it."""
+    """Whether deleted data stays, because nobody compacts the server's history."""
+    foreign_key: str = ""
+    """A key of another program, if that is why the engine leaves the history alone."""
 
 
 @runtime_checkable

@@ -373,8 +373,9 @@ CHECKS = DoctorChecks({
     ),
     "history_kept": DoctorCheck(
         "warning", "engine", "etcd --auto-compaction-retention=5m",
-        "Every write then takes space for ever, until etcd accepts no more. Since 3.6.9, only root may "
-        "compact, so start each member with this option.",
+        "Every write then takes space for ever, until etcd accepts no more. Start each member with this "
+        "option. Or, if no program needs more than five minutes of history, add compact=always to the "
+        "engine's URL; since etcd 3.6.9, its user must be root for that.",
     ),
     "few_connections": DoctorCheck(
         "warning", "engine", "coterie config TARGET",

@@ -1,7 +1,7 @@
 """The settings of the etcd engine, parsed from its URL."""
 
 from dataclasses import dataclass
-from typing import Annotated
+from typing import Annotated, Literal
 
 from coterie._core.engines.common.urls import as_fields, options_of, split_url
 from coterie._core.ranges import StringPattern, Timeout
@@ -21,6 +21,8 @@ class EtcdConfig(ClientConfig):
         "coterie"
     )
     """The first path segment of all keys in etcd. Programs that share data use the same prefix."""
+    compact: Literal["alone", "always"] = "alone"
+    """When the engine compacts etcd's history: only while all keys are Coterie's, or always."""
     operation_timeout_s: Timeout = 10.0
     """How long a call is tried, on one member after another, before it fails."""
     attempt_timeout_s: float = 2.5
@@ -47,7 +49,7 @@ class EtcdConfig(ClientConfig):
                 f"{mask_url(url)!r} must name at least one etcd member",
                 hint="write etcd://user:password@host1:2379,host2:2379?prefix=shop",
             )
-        options = options_of(parts, ("prefix", "timeout_s", *CERTIFICATES))
+        options = options_of(parts, ("prefix", "compact", "timeout_s", *CERTIFICATES))
         tls = parts.scheme == "etcds" or any(name in options for name in CERTIFICATES)
         endpoints = servers_of(parts, 2379)
         return cls(endpoints=endpoints, tls=tls, **login_of(parts), **as_fields(cls, options))

@@ -47,18 +47,26 @@ class EtcdEngine:
             await client.read(request, once=True)
             status = StatusResponse.FromString(await _call_if_permitted(client, _STATUS))
             listed = MemberListResponse.FromString(await _call_if_permitted(client, _MEMBERS))
+            voters = sum(not member.is_learner for member in listed.members)
+            engine = cls(client, EtcdStore(client, guarantees(voters, status.version)))
+            await engine.compactor.mark_if_missing()
         except BaseException:
             await client.close()
             raise
-        voters = sum(not member.is_learner for member in listed.members)
-        return cls(client, EtcdStore(client, guarantees(voters, status.version)))
+        return engine
 
     async def space(self) -> Space:
         """See `HasSpace`. A server before 3.6 does not tell its quota, so the default is assumed."""
         status = StatusResponse.FromString(await _call_if_permitted(self.client, _STATUS))
         quota = status.db_size_quota or _DEFAULT_QUOTA
-        is_refused = await self.compactor.is_needed_but_refused()
-        return Space(status.db_size_in_use, quota, "--quota-backend-bytes", is_history_kept=is_refused)
+        kept = await self.compactor.kept_history()
+        return Space(
+            status.db_size_in_use,
+            quota,
+            "--quota-backend-bytes",
+            is_history_kept=kept is not None,
+            foreign_key="" if kept is None else kept.foreign_key,
+        )
 
     def queues(self) -> Iterable[Usage]:
         """Return the length and the limit of each request queue."""

@@ -6,6 +6,8 @@ from .proto import message, number
 
 RANGE = "/etcdserverpb.KV/Range"
 """The method that reads keys."""
+TXN = "/etcdserverpb.KV/Txn"
+"""The method that runs a transaction."""
 DELETE = 1
 """The `type` of an `Event` that deletes a key."""
 

@@ -15,6 +15,7 @@ from .client import EtcdClient
 from .fences import Fences
 from .keys import EtcdKeys
 from .messages import (
+    TXN,
     Compare,
     KeyValue,
     LeaseGrantRequest,
@@ -31,7 +32,6 @@ from .messages import (
 )
 from .watch import EtcdWatch
 
-_TXN = "/etcdserverpb.KV/Txn"
 _GRANT = "/etcdserverpb.Lease/LeaseGrant"
 _REVOKE = "/etcdserverpb.Lease/LeaseRevoke"
 _KEEP_ALIVE = "/etcdserverpb.Lease/LeaseKeepAlive"
@@ -107,7 +107,7 @@ class EtcdStore(BaseStore):
         )
 
     async def _transact(self, request: TxnRequest, *, idempotent: bool) -> TxnResponse:
-        response = await self.client.call(_TXN, request.SerializeToString(), idempotent=idempotent)
+        response = await self.client.call(TXN, request.SerializeToString(), idempotent=idempotent)
         return TxnResponse.FromString(response)
 
     def _compare_range(self, read: KeyRange) -> Compare:

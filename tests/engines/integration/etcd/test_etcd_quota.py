@@ -1,6 +1,7 @@
 """etcd takes no writes when its history has filled the space: it is deleted before, or the error says how."""
 
 import asyncio
+from contextlib import AsyncExitStack
 
 import pytest
 from core.runs.real_nodes import running
@@ -10,9 +11,10 @@ from lab import servers as lab
 from system.drills.on_call import findings
 
 from coterie import App
-from coterie._core.ports.store import Commit, Put
+from coterie._core.ports.store import Commit, Fence, Put
 from coterie.engines.etcd.compaction import Compactor
 from coterie.engines.etcd.engine import EtcdEngine
+from coterie.engines.etcd.messages import TXN, RangeRequest, TxnRequest, put_op
 from coterie.engines.etcd.proto import message, number
 from coterie.errors import Outcome, Unavailable
 
@@ -39,6 +41,49 @@ async def test_history_is_compacted_before_it_exceeds_the_quota(monkeypatch: pyt
             async with asyncio.timeout(300):
                 while engine.compactor.compacted < revision:
                     await asyncio.sleep(0.01)
+
+
+async def compacted(engine: EtcdEngine) -> None:
+    """Write, and wait until the engine has compacted the history up to there."""
+    revision = await engine.store.commit(Commit((Put("key", b""),), fences=(Fence("lock", 1),)))
+    async with asyncio.timeout(300):
+        while engine.compactor.compacted < revision:
+            await asyncio.sleep(0.01)
+
+
+async def test_the_prefixes_of_other_apps_do_not_stop_the_compaction(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Compactor, "every_s", 0.05)
+    monkeypatch.setattr(Compactor, "keep", 0)
+    async with lab.start("etcd") as cluster, AsyncExitStack() as engines:
+        for prefix in ("shop", "bank", "shop/eu", "shop2"):
+            engine = await engines.enter_async_context(engine_at(cluster.url, prefix=prefix))
+            await engine.store.commit(Commit((Put("key", b""),), fences=(Fence("lock", 1),)))
+            await compacted(engine)
+            assert not (await engine.space()).is_history_kept
+            await engine.close()
+
+
+@pytest.mark.parametrize("foreign", ["/registry/pods/web", "coterie/g", "vault/k/token"])
+async def test_the_history_of_another_program_is_compacted_only_on_request(
+    monkeypatch: pytest.MonkeyPatch, foreign: str
+) -> None:
+    monkeypatch.setattr(Compactor, "every_s", 0.01)
+    monkeypatch.setattr(Compactor, "keep", 0)
+    async with lab.start("etcd") as cluster:
+        async with engine_at(cluster.url) as engine:
+            await compacted(engine)  # The other program comes later.
+            put = TxnRequest(success=[put_op(foreign.encode(), b"")])
+            await engine.client.call(TXN, put.SerializeToString())
+            first = await write(engine, 1)
+            await write(engine, 1)
+            async with running(App("shop"), cluster.url) as node:
+                found = (await findings(node))["history_kept"]
+            assert repr(foreign) in found.summary
+            assert "compact=always" in found.consequence
+            assert (await engine.client.read(RangeRequest(key=foreign.encode(), revision=first))).kvs
+        async with engine_at(cluster.url, compact="always") as engine:
+            await compacted(engine)
+            assert not (await engine.space()).is_history_kept
 
 
 async def test_the_quota_error_explains_how_to_recover() -> None:
