@@ -11,7 +11,6 @@ from sqlalchemy.orm import Session
 
 from coterie import receive
 from coterie._core.sql.once import committing_once
-from coterie.errors import InvalidArgument
 
 SQLITE = pytest.mark.parametrize("urls", ["sqlite+pysqlite"], indirect=True)
 
@@ -82,21 +81,44 @@ async def test_a_unique_start_is_not_repeated_once_its_id_is_free_again(urls) ->
 
 
 @SQLITE
-async def test_an_equal_start_in_a_second_transaction_is_refused(urls) -> None:
-    shop = Shop(urls)
+@pytest.mark.parametrize(
+    ("counts", "expected"), [([3], 3), ([1, 1], 1), ([1, 2], 2), ([2, 1], 3), ([2, 3], 5)]
+)
+async def test_a_retry_repeats_only_what_several_transactions_have_sent(urls, counts, expected) -> None:
+    shop, left, received = Shop(urls), list(counts), []
+    news, number = Postbox(shop.app, "news"), shop.app.signal("number", int)
 
     @shop.app.task
-    async def add(amount: int) -> None: ...
+    async def mail() -> None:
+        received.append("mail")
 
-    @shop.app.task
-    def add_for_each_row() -> None:
-        for _ in range(2):
+    @shop.app.workflow
+    async def count_signals() -> int:
+        count = 0
+        while await receive(number):
+            count += 1
+        return count
+
+    @shop.app.task(retry=QUICK)
+    def send_for_each_row() -> None:
+        for _ in range(left.pop(0)):
             with Session(shop.engine) as session, session.begin():
-                shop.db.start(session, add, 10)
+                shop.db.start(session, mail)
+                shop.db.signal(session, count_signals.handle("1"), number, 1)
+                shop.db.add(session, news.letter("sale"))
+        if left:
+            raise OSError("after the commits")
 
-    async with shop.running():
-        with pytest.raises(InvalidArgument, match="repeats an equal message"):
-            await add_for_each_row()
+    async with shop.running() as cluster:
+        counting = await count_signals.options(id="1").start()
+        await send_for_each_row()
+        while shop.sql("SELECT token FROM coterie_outbox"):
+            await asyncio.sleep(0.01)
+        await counting.signal(number, 0)
+        assert await counting.result() == expected
+        assert await news.deliver() == ["sale"] * expected
+        await cluster.run_until_idle()
+    assert received == ["mail"] * expected
 
 
 @SQLITE

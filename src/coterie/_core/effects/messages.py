@@ -1,37 +1,41 @@
-"""Keeps an attempt from sending two equal messages, which a retry could not tell apart. No I/O."""
+"""Equal messages: how an attempt numbers those that its journal does not record, and warns of copies."""
 
+import logging
 from collections import Counter
 from collections.abc import Iterable
 from contextvars import ContextVar
 
-from ..errors import InvalidArgument
-from .records import OperationId
+_log = logging.getLogger("coterie.executions")
+
+
+def warn_of_copy(name: str) -> None:
+    """Log that a retry sends a message again, because earlier attempts have sent several equal ones."""
+    _log.warning(
+        "a retry sends %r again, because an earlier attempt has sent several equal messages. To send each "
+        "exactly once, name the item in the message, or give the message an id=",
+        name,
+    )
 
 
 class SentMessages:
-    """The messages without an id that one attempt has sent."""
+    """The messages without an id that one attempt has sent, each known by a key that equal ones share."""
 
     def __init__(self) -> None:
-        self._sent: set[tuple[str, bytes]] = set()
-        self._numbers: Counter[tuple[str, bytes]] = Counter()
+        self._committed: set[str] = set()
+        self._numbers: Counter[str] = Counter()
 
-    def check_is_new(self, message: OperationId) -> None:
-        """Raise `InvalidArgument` if an equal message was sent."""
-        if (message.name, message.digest) in self._sent:
-            raise InvalidArgument(
-                f"{message.name!r} repeats an equal message of this attempt. A retry that finds fewer items "
-                "would take one for the other, and lose it",
-                hint="name the item in the message, or give each message its own id= if it takes one",
-            )
+    def has_committed(self, key: str) -> bool:
+        """Return whether an earlier commit has sent an equal message."""
+        return key in self._committed
 
-    def add(self, messages: Iterable[OperationId]) -> None:
-        """Record the messages of one commit. Those may be equal, because a retry finds all or none."""
-        self._sent.update((message.name, message.digest) for message in messages)
+    def add(self, keys: Iterable[str]) -> None:
+        """Record the messages of one commit."""
+        self._committed.update(keys)
 
-    def number(self, message: OperationId) -> int:
+    def number(self, key: str) -> int:
         """Count a message whose commit is yet to come, and return how many equal ones there have been."""
-        self._numbers[message.name, message.digest] += 1
-        return self._numbers[message.name, message.digest]
+        self._numbers[key] += 1
+        return self._numbers[key]
 
 
 SENT_BY_WORKER: ContextVar[tuple[str, SentMessages] | None] = ContextVar("coterie.sent", default=None)

@@ -37,6 +37,7 @@ from ..ports.store import Commit
 from ..storage.commits import joined
 from .execution import Execution, ownership_lost
 from .journal import Journal, StepRecord
+from .messages import warn_of_copy
 from .outages import is_outage
 from .pages import Send
 from .records import FINAL_READS, REPLY_TO, OperationId, Record, RecordKind, digest_of
@@ -79,6 +80,9 @@ class Step:
 
 
 PLAIN = Step()
+
+type Resend = Callable[[Step], Awaitable[object]]
+"""Sends a message, and commits it through the given step."""
 
 
 def current_scope() -> object:
@@ -129,21 +133,23 @@ def begin_step(name: str, *arguments: object) -> Step:
     return RecordedStep(found, OperationId(name, digest_of(arguments) if arguments else b""))
 
 
-def begin_messages(name: str, identities: Iterable[object], *, may_repeat: bool) -> Step:
+def begin_messages(name: str, identities: Iterable[object], *, resend: Resend | None) -> Step:
     """Return the step that sends one or more messages in one commit, to be entered with `async with`.
 
     A message is identified by `name`, by its identity, and by how often the same message has been sent. A
     retry may omit messages and add new ones. The step has a `record` if all messages were sent before.
     Otherwise, send those that `unsent` returns.
 
-    Unless they `may_repeat`, as with an id, the step refuses messages that equal those of an earlier step.
+    If the journal has several equal messages, a retry cannot tell which of them it has reached, or whether it
+    has reached a new one. So the step calls `resend` to send a copy, and still has the earlier `record`. Pass
+    None if counting is enough, as for a message with an id.
     """
     if (execution := recording()) is None:
         return begin_step(name)
     # Messages that cannot be encoded have no digest, so only their position in the journal identifies them.
     digests = map(digest_of, identities)
     operation_ids = [OperationId(name, digest, is_optional=bool(digest)) for digest in digests]
-    return _Messages(execution, operation_ids, may_repeat=may_repeat)
+    return _Messages(execution, operation_ids, resend)
 
 
 def recording() -> Execution | None:
@@ -242,12 +248,12 @@ class _Messages(RecordedStep):
     """A step that has a record for each of its messages."""
 
     def __init__(
-        self, execution: Execution, operation_ids: Sequence[OperationId], *, may_repeat: bool
+        self, execution: Execution, operation_ids: Sequence[OperationId], resend: Resend | None
     ) -> None:
         super().__init__(execution, operation_ids[0])
         self._operation_ids = operation_ids
+        self._resend = resend
         self._unsent: list[int] = []
-        self._unique = [] if may_repeat else [each for each in operation_ids if each.is_optional]
 
     async def __aenter__(self) -> Self:
         for index, operation_id in enumerate(self._operation_ids):
@@ -256,23 +262,25 @@ class _Messages(RecordedStep):
             await super().__aenter__()
             if self.record is None:
                 self._unsent.append(index)
-        if self._unsent and self._unique:
-            self._branch.in_step = False
-            for operation_id in self.unsent(self._operation_ids):
-                self.execution.messages.check_is_new(operation_id)
-            self._branch.in_step = True
         if self._unsent:
             # Any error is recorded as the result of this message.
             self.operation_id = self._operation_ids[self._unsent[0]]
             self.reopen()
+        elif self._resend is not None and self.execution.has_sent_several(self.operation_id):
+            await self._send_copy(self._resend)
         return self
 
-    async def __aexit__(
-        self, exc_type: type[BaseException] | None, exc: BaseException | None, tb: TracebackType | None
-    ) -> None:
-        if exc is None and self._unique:
-            self.execution.messages.add(self._unique)
-        await super().__aexit__(exc_type, exc, tb)
+    async def _send_copy(self, resend: Resend) -> None:
+        warn_of_copy(self.operation_id.name)
+        try:
+            await resend(_Copy(self.execution))
+        except CoterieError as error:
+            # The original was accepted. So it is no failure if the copy is not, as by a run that has ended.
+            if is_outage(error):
+                self.execution.stop(error)
+                raise
+        finally:
+            self._branch.in_step = False
 
     def unsent[T](self, messages: Sequence[T]) -> Sequence[T]:
         return [messages[index] for index in self._unsent]
@@ -283,6 +291,16 @@ class _Messages(RecordedStep):
             for operation_id in self.unsent(self._operation_ids)
         )
         return self.commit_as(tuple(records), commit, send)
+
+
+class _Copy(Step):
+    """The step of a message that is sent again. The journal already has enough records of it."""
+
+    def __init__(self, execution: Execution) -> None:
+        self._execution = execution
+
+    def commit(self, commit: Commit, send: Send, answer: bytes = b"", pending: str = "") -> Awaitable[int]:
+        return self._execution.commit((), commit, send)
 
 
 class _FencedStep(Step):

@@ -11,6 +11,7 @@ from msgspec.structs import asdict, replace
 
 from ..codec import PayloadHook, text_digest
 from ..effects import PLAIN
+from ..effects.messages import warn_of_copy
 from ..errors import NotFound
 from ..kernel.authorization import Authorize
 from ..kernel.runtime import Runtime
@@ -24,11 +25,13 @@ from ..runs.mailbox import SignalMessage
 from ..runs.options import RunOptions
 from ..runs.payloads import check_size
 from ..runs.starting import Start, draft_start
+from ..runs.state import path_of
 from ..system import SystemClock, SystemEntropy
 from ..tasks.handle import Handle, defer_as_caller
 from ..tasks.hooks import with_context
 from ..tasks.workflow import AnyTemplate, DeclaredWorkflow, Workflow
 from ..telemetry.tracing import forwarded_metadata, resumed
+from .resends import Equals, Resends
 
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -74,7 +77,10 @@ class _Message(msgspec.Struct, frozen=True, tag="message"):
     """Identifies a message that its sender may send again. See `resends.py`."""
 
 
-class _RowBody(msgspec.Struct, frozen=True):
+_Content = _Start | _Signal | _Message
+
+
+class _RowBody(msgspec.Struct, frozen=True, omit_defaults=True):
     """The contents of an outbox row's `body` column."""
 
     name: str
@@ -83,10 +89,11 @@ class _RowBody(msgspec.Struct, frozen=True):
     """A `_Start`, `_Signal` or `_Message`, encoded by the payload codec."""
     context: Carrier | None
     """The sender's trace context and principal."""
+    equals: Equals | None = None
 
 
 _read_body = msgspec.msgpack.Decoder(_RowBody).decode
-_read_content = msgspec.msgpack.Decoder(_Start | _Signal | _Message).decode
+_read_content = msgspec.msgpack.Decoder(_Content).decode
 
 
 def lane_of(name: str) -> str:
@@ -117,7 +124,7 @@ def checked_start(
     return with_context(workflow.presence, start)
 
 
-def of_start(hook: PayloadHook, start: Start) -> OutboxRow:
+def of_start(hook: PayloadHook, start: Start, resends: Resends) -> OutboxRow:
     """Return the row that starts a run."""
     options = start.options
     now = datetime.fromtimestamp(SystemClock().time() + start.workflow.presence.skipped_s, UTC)
@@ -132,10 +139,11 @@ def of_start(hook: PayloadHook, start: Start) -> OutboxRow:
         options.key, options.priority, options.attributes, options.timeout_s, expires, options.unique,
         options.debounce_s, options.longest_s, start.is_unique, start.receipt, expires_s,
     )  # fmt: skip
-    return _row(hook, start.workflow.name, content, start.path, f"start {start.path}")
+    equals = resends.equals_of(start.id if start.message is None else start.message.id)
+    return _row(hook, start.workflow.name, content, start.path, f"start {start.path}", equals=equals)
 
 
-def of_signal(run: Handle[Any], message: SignalMessage) -> OutboxRow:
+def of_signal(run: Handle[Any], message: SignalMessage, resends: Resends) -> OutboxRow:
     """Return the row that sends a signal."""
     return _row(
         run._workflow.payload_hook,
@@ -143,19 +151,23 @@ def of_signal(run: Handle[Any], message: SignalMessage) -> OutboxRow:
         _Signal(run.id, message),
         run.path,
         f"signal {message.name} to {run.path}",
+        equals=resends.equals_of(message.id),
     )
 
 
-def of_message(hook: PayloadHook, message: Serialized, id_: str) -> OutboxRow:
+def of_message(hook: PayloadHook, message: Serialized, id_: str, resends: Resends) -> OutboxRow:
     """Return the row that sends a `Staged` message."""
     address = message.destination.address
     lane = message.key and f"{address} {message.key}"
-    return _row(hook, address, _Message(message.payload, id_), lane, f"send to {address}")
+    content = _Message(message.payload, id_)
+    return _row(hook, address, content, lane, f"send to {address}", equals=resends.equals_of(id_))
 
 
-def _row(hook: PayloadHook, name: str, content: object, ordered_by: str, subject: str) -> OutboxRow:
+def _row(
+    hook: PayloadHook, name: str, content: object, ordered_by: str, subject: str, *, equals: Equals | None
+) -> OutboxRow:
     token = f"t{int(_clock().time()):010}{_entropy().secret(16).hex()}"
-    envelope = _RowBody(name, hook.encode(_encode(content)), forwarded_metadata().context)
+    envelope = _RowBody(name, hook.encode(_encode(content)), forwarded_metadata().context, equals)
     return OutboxRow(token, lane_of(ordered_by or token), subject, _encode(envelope))
 
 
@@ -183,7 +195,7 @@ def arguments_in(hook: PayloadHook, body: bytes) -> bytes:
 
 
 def is_plain_start(hook: PayloadHook, body: bytes) -> bool:
-    """Return whether a row is idempotent: a start without `unique`, debouncing or a signal."""
+    """Return whether a row is a start without `unique`, debouncing or a signal, which its id deduplicates."""
     content = _read_content(hook.decode(_read_body(body).content))
     if not isinstance(content, _Start):
         return False
@@ -196,20 +208,56 @@ def stage(runtime: Runtime, draft: Draft, body: bytes) -> str:
     content = _read_content(runtime.app._payload_hook.decode(envelope.content))
     call = Call(runtime.name, runtime.bindings, None, Metadata(envelope.context))
     with CURRENT.set(call), resumed(envelope.context):
-        if isinstance(content, _Message):
-            destination = runtime.app.state(Destinations).get(envelope.name)
-            if destination is None:
-                raise NotFound(f"this version of the program declares no {envelope.name}")
-            _stage_message(runtime, draft, destination.restore(content.payload), content.id)
-            return ""
-        workflow = runtime.app.declared(Workflow).get(envelope.name)
-        if workflow is None:
-            raise NotFound(f"this version of the program declares no workflow {envelope.name!r}")
-        if isinstance(content, _Start):
-            return _stage_start(draft, workflow._definition, content).path
-        run = Handle(workflow._definition, content.id)
-        run._staged(draft, content.message)
-        return run.path
+        if envelope.equals is None:
+            _stage_content(runtime, draft, envelope.name, content)
+        else:
+            defer_as_caller(draft, partial(_stage_one_of_equals, runtime, envelope, content))
+    return "" if isinstance(content, _Message) else path_of(envelope.name, content.id)
+
+
+async def _stage_one_of_equals(runtime: Runtime, envelope: _RowBody, content: _Content, draft: Draft) -> None:
+    """Stage a row that may equal others of its sender. After several, a retry's row counts as new."""
+    assert envelope.equals is not None  # noqa: S101 - the caller has looked
+    runs = runtime.bindings[Runs]
+    several = runs.keys.sent + envelope.equals.key
+    if await draft.read(several) is None:
+        if envelope.equals.is_repeat:
+            await draft.retain(several, b"", runs.retention)
+    elif envelope.equals.is_retry:
+        warn_of_copy(envelope.name)
+        content = await _as_new(runs, draft, envelope.name, content)
+    _stage_content(runtime, draft, envelope.name, content)
+    await draft.prepare()  # At once, because the later rows of the batch must not overtake this one.
+
+
+async def _as_new(runs: Runs, draft: Draft, name: str, content: _Content) -> _Content:
+    """Return `content` without the id by which the engine would drop it as a copy."""
+    if isinstance(content, _Message):
+        return replace(content, id="")
+    run = await runs.read_in(draft, path_of(name, content.id))
+    if run is None:
+        return content
+    if content.message is None:
+        return replace(content, id=runs.entropy.identifier(), is_generated=True)
+    if run.has_ended:  # It would refuse a new signal, and the row would be stuck.
+        return content
+    return replace(content, message=replace(content.message, id=""))
+
+
+def _stage_content(runtime: Runtime, draft: Draft, name: str, content: _Content) -> None:
+    if isinstance(content, _Message):
+        destination = runtime.app.state(Destinations).get(name)
+        if destination is None:
+            raise NotFound(f"this version of the program declares no {name}")
+        _stage_message(runtime, draft, destination.restore(content.payload), content.id)
+        return
+    workflow = runtime.app.declared(Workflow).get(name)
+    if workflow is None:
+        raise NotFound(f"this version of the program declares no workflow {name!r}")
+    if isinstance(content, _Start):
+        _stage_start(draft, workflow._definition, content)
+    else:
+        Handle(workflow._definition, content.id)._staged(draft, content.message)
 
 
 async def apply_row(runtime: Runtime, body: bytes) -> None:
@@ -245,7 +293,7 @@ async def _draft_start_once(runs: Runs, draft: Draft, start: Start) -> None:
         await draft_start(runs, draft, start)
 
 
-def _stage_start(draft: Draft, workflow: DeclaredWorkflow[..., Any], start: _Start) -> Handle[Any]:
+def _stage_start(draft: Draft, workflow: DeclaredWorkflow[..., Any], start: _Start) -> None:
     queue = workflow.runs().queues.get(start.queue)
     if queue is None and start.queue:
         raise NotFound(f"this version of the program declares no queue {start.queue!r}")
@@ -263,4 +311,3 @@ def _stage_start(draft: Draft, workflow: DeclaredWorkflow[..., Any], start: _Sta
         run, arguments=arguments, has_generated_id=is_generated, receipt=receipt, expires_s=expires_s
     )
     defer_as_caller(draft, partial(_draft_start_once, workflow.runs(), start=run))
-    return Handle(workflow, start.id)

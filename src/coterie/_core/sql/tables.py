@@ -165,7 +165,7 @@ class BaseTables:
     def _insert_starts(self, session: object, starts: Sequence[Start], resends: Resends) -> None:
         if all(can_insert(start) for start in starts) and self._insert_runs(session, starts):
             return
-        rows = [of_start(self._app._payload_hook, start) for start in starts]
+        rows = [of_start(self._app._payload_hook, start, resends) for start in starts]
         if all(start.is_simple for start in starts):
             self._insert(session, rows, resends)
             return
@@ -198,7 +198,7 @@ class BaseTables:
         message = replace(
             message, id=id_ or resends.id_of(f"signal {signal.name} to {handle.path}", message.digest)
         )
-        self._insert(session, [of_signal(handle, message)], resends)
+        self._insert(session, [of_signal(handle, message, resends)], resends)
 
     def _add(self, session: object, message: Staged) -> None:
         serialized = message.serialize(self._app.authorizer._enforce)
@@ -207,7 +207,7 @@ class BaseTables:
         resends = Resends()
         name = f"send to {serialized.destination.address}"
         id_ = "" if serialized.has_id else resends.id_of(name, serialized.payload)
-        self._insert(session, [of_message(self._app._payload_hook, serialized, id_)], resends)
+        self._insert(session, [of_message(self._app._payload_hook, serialized, id_, resends)], resends)
 
     def _insert(self, session: object, rows: Sequence[OutboxRow], resends: Resends) -> None:
         values = ", ".join(_ROW.format(number) for number in range(len(rows)))
@@ -256,7 +256,7 @@ def _identified(start: Start, resends: Resends) -> Start:
         return start
     name = f"start {start.workflow.name}"
     if start.options.unique or start.options.debounce_s:  # Its own id may be free again.
-        return replace(start, receipt=resends.id_of(name, start.identity, may_repeat=True))
+        return replace(start, receipt=resends.id_of(name, start.identity))
     if start.is_unique:
         id_ = resends.id_of(name, start.identity)
         return replace(start, id=id_, is_unique=False)

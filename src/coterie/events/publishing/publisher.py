@@ -215,9 +215,9 @@ class Publisher:
     ) -> None:
         id_ = once.id if once else ""
         topic = self._topic
-        may_repeat = is_bulk or bool(id_)
+        resend = None if is_bulk or id_ else partial(self._publish_copy, records, after_s)
         identities = (id_ or (each, after_s) for each in known_as)
-        async with begin_messages(f"publish {topic.name}", identities, may_repeat=may_repeat) as step:
+        async with begin_messages(f"publish {topic.name}", identities, resend=resend) as step:
             records = step.unsent(records)
             if not records:
                 return
@@ -350,6 +350,9 @@ class Publisher:
             event = with_header(event, PARTITION, str(partition))
         outbox = self._bucket_of(event.key, base) if partition is None else partition % base
         return self.outbox.put(outbox, event, id_, due), outbox
+
+    async def _publish_copy(self, records: Sequence[Record], after_s: float, step: Step) -> None:
+        await self._commit(records, await self.outbox.due(after_s), step)
 
     async def _commit(self, records: Sequence[Record], due: float | None, step: Step) -> None:
         staged = [await self.stage(record, due) for record in records]
