@@ -246,3 +246,35 @@ def test_code_without_a_journal_repeats_a_read_until_it_has_written(urls) -> Non
             shop.sql("INSERT INTO sales VALUES ('tea')")
     shop.engine.dispose()
     assert (seen, shop.sales) == (["0", "1", "1", "1"], ["tea", "tea"])
+
+
+@pytest.mark.servers("postgres")
+@pytest.mark.parametrize("urls", ["postgresql+psycopg"], indirect=True)
+def test_an_effect_that_postgres_does_not_count_is_not_repeated(urls) -> None:
+    shop = Shop(urls)
+    shop.sql("CREATE SEQUENCE invoices")
+    emit = "CAST(pg_logical_emit_message(true, 'outbox', 'order') AS text)"
+    shop.sql(f"CREATE FUNCTION emit() RETURNS text LANGUAGE sql RETURN {emit}")
+    shop.sql("CREATE FUNCTION clock() RETURNS text LANGUAGE sql RETURN clock_timestamp()::text")
+
+    @shop.transaction
+    def select(session: Session, what: str) -> str:
+        session.connection().info["seen"] = True
+        return session.scalar(sa.text(f"SELECT {what}"))
+
+    @shop.transaction
+    def select_raw(session: Session, what: str) -> str:
+        return str(session.connection().connection.cursor().execute(f"SELECT {what}").fetchone())
+
+    def is_repeated(call, what: str) -> bool:
+        results = set()
+        for _ in range(2):
+            with committing_once(what, "task/1"):
+                results.add(call(what))
+        return len(results) == 2
+
+    assert not is_repeated(select, emit)
+    assert not is_repeated(select, "emit()")
+    assert not is_repeated(select_raw, "nextval('invoices')")
+    assert is_repeated(select, "clock()")  # It is volatile, as functions are by default.
+    shop.engine.dispose()

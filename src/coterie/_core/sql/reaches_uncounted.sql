@@ -21,5 +21,5 @@ THEN EXISTS (
       SELECT pg_get_viewdef(oid) FROM pg_class WHERE relname = name AND relkind = 'v' AND oid >= 16384
     ) AS stored (source))
   SELECT FROM reached
-  WHERE is_stored AND code ~* '\m(nextval|setval|pg_notify|dblink\w*)\s*\(|(^|[;'']|\m(begin|then|else|loop))\s*notify\s')
+  WHERE is_stored AND code ~* '\m({functions})"?\s*\(|(^|[;'']|\m(begin|then|else|loop))\s*notify\s')
 END

@@ -235,12 +235,13 @@ class _OwnConnection(_Connection):
                 f"{name} must commit, but the session factory is bound to a connection",
                 hint=f"in a test that rolls back, call {name}.function(session, ...)",
             )
+        driver: Any = self._connection.connection.dbapi_connection
         if probe is not None:
             sa.event.listen(self._connection, "after_cursor_execute", partial(_show_statement, probe))
+            _ProbedConnection.watch(self._connection, probe)
         step = self._step = StepSession(self._sessions, self._connection, name)
         result = function(step.given, *args, **kwargs)
         if self._sessions.is_async:
-            driver: Any = self._connection.connection.dbapi_connection
             result = driver.run_async(lambda _: result)
         step.check_open()
         return result
@@ -250,6 +251,28 @@ class _OwnConnection(_Connection):
 
     def discard(self) -> None:
         self._connection.invalidate()
+
+
+class _ProbedConnection(sa.Connection):
+    """Tells a probe when a function takes the driver's connection, whose statements no event shows."""
+
+    _probe: Probe
+
+    @classmethod
+    def watch(cls, connection: sa.Connection, probe: Probe) -> None:
+        """Make `connection`, which serves only one transaction, an instance of this class."""
+        if connection.dialect.name == "postgresql":  # The counters of other servers cover all statements.
+            connection.__class__ = cls
+            cast("_ProbedConnection", connection)._probe = probe
+
+    @property
+    def connection(self) -> sa.PoolProxiedConnection:
+        self._probe.has_written = True
+        return super().connection
+
+    @property
+    def info(self) -> dict[Any, Any]:
+        return super().connection.info
 
 
 def _show_statement(probe: Probe, _connection: object, cursor: Any, statement: str, *rest: object) -> None:

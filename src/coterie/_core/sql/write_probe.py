@@ -1,7 +1,8 @@
 """Finds out whether a transaction has only read. In doubt, it has written.
 
 Two witnesses must agree. The text of a statement reveals what no server counts, such as `NOTIFY`. The
-server's counter reveals what no text does, such as the writes of a stored function or of a raw cursor.
+server's counter reveals what no text does, such as the writes of a stored function. The statements of a raw
+cursor are unknown, so on PostgreSQL its use counts as a write.
 """
 
 import re
@@ -15,13 +16,20 @@ _CHANGE_IN_WITH = re.compile(r"\(\s*(?:INSERT|UPDATE|DELETE|MERGE|WITH)\b")
 _CHANGE_AFTER_WITH = re.compile(r"\)\s*(INSERT|UPDATE|DELETE|MERGE)\b")
 _READING = {"SELECT", "WITH", "SHOW", "SET", "BEGIN", "SAVEPOINT", "RELEASE", "ROLLBACK"}
 _CHANGING = {"INSERT", "UPDATE", "DELETE"}
-_UNCOUNTED = re.compile(r"\b(?:nextval|setval|pg_notify|dblink\w*)\s*\(|\bNEXT VALUE FOR\b", re.IGNORECASE)
+_UNCOUNTED_FUNCTIONS = r"nextval|setval|pg_notify|pg_logical_emit_message|dblink\w*"
+"""PostgreSQL's functions that have an effect, although the server does not count them as a write."""
+_UNCOUNTED = re.compile(rf'\b(?:{_UNCOUNTED_FUNCTIONS})"?\s*\(|\bNEXT VALUE FOR\b', re.IGNORECASE)
 _LOCKING = re.compile(r"\bFOR\s+(?:NO KEY UPDATE|UPDATE|KEY SHARE|SHARE)\b")
 COMMAND = "CAST(cmin AS text)"
 _HAS_RULES = "EXISTS (SELECT FROM pg_rewrite WHERE ev_type <> '1' AND ev_class <> 'pg_settings'::regclass)"
 """A rule can turn a statement into another one, whose rows are not reported."""
 _NAME = re.compile(r'"([^"]+)"|(\w+)')
-_REACHES_UNCOUNTED = files(__package__).joinpath("reaches_uncounted.sql").read_text()
+_REACHES_UNCOUNTED = (
+    files(__package__)
+    .joinpath("reaches_uncounted.sql")
+    .read_text()
+    .replace("{functions}", _UNCOUNTED_FUNCTIONS)
+)
 _CHANGES = {
     Dialect.SQLITE: "SELECT total_changes()",
     Dialect.MYSQL: "SHOW STATUS WHERE Variable_name IN ('Handler_write', 'Handler_update', 'Handler_delete')",
