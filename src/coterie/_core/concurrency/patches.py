@@ -21,10 +21,10 @@ from weakref import WeakSet
 from .forks import block_signals, close_in_child, reset_signals_in_child, unblock_signals
 from .synchronous.presence import disconnect_all, forget_all
 from .threads import (
-    ProgramThreads,
     call_of_thread,
     executor_for,
     started_by_attempt,
+    threads_of,
     unjournaled_attempt,
     with_current_execution,
     with_unjournaled_attempt,
@@ -42,8 +42,7 @@ def patch_thread_pool_submit() -> None:
     def submit_within[T](
         pool: ThreadPoolExecutor, fn: Callable[..., T], /, *args: object, **kwargs: object
     ) -> Future[T]:
-        call = call_of_thread()
-        threads = None if call is None or call.execution is None else call.bindings[ProgramThreads]
+        threads = threads_of(call_of_thread())
         if threads is None and unjournaled_attempt() is None:
             return submit(pool, fn, *args, **kwargs)
 

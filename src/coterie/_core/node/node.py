@@ -18,6 +18,7 @@ from ..ports import Clock, SharingScope
 from ..ports.context import CURRENT, Call
 from ..ranges import in_seconds
 from ..system.imports import Libraries, import_lazy_modules_of_program
+from ..telemetry.log_output import keep_loggers_enabled
 from ..version import __version__
 from .extensions import Extensible
 from .settings import configured
@@ -99,6 +100,7 @@ class Node:
             fail=self._fail,
         )
         runtime = self.runtime = await self._stack.enter_async_context(opening)
+        keep_loggers_enabled()
         self._http = NodeHttp(runtime, lambda: self.ready())  # noqa: PLW0108 - `ready` may be replaced
         self._started = True
         try:
@@ -197,7 +199,8 @@ class Node:
 
         The error is `AlreadyExists` if another node took this node's name while it was cut off from the
         Store. It is `InvalidConfiguration` if the node started without its engine, and the engine later turns
-        out to be incompatible. It is `CorruptData` if a switchover has left the engine's sequences behind.
+        out to be incompatible. It is `CorruptData` if a switchover has left the engine's sequences behind,
+        or if a restore has replaced its data.
         """
         await self._failed.wait()
         assert self._failure is not None  # noqa: S101 - it is set before the event

@@ -8,6 +8,7 @@ import time
 from collections import deque
 from contextlib import suppress
 from datetime import timedelta
+from functools import cache
 from typing import Any, TextIO
 
 import msgspec
@@ -281,6 +282,29 @@ def _key(record: logging.LogRecord) -> int:
     return hash((node, record.name, record.levelno, said, cause, repr(_extra(record))))
 
 
+def keep_loggers_enabled() -> None:
+    """Exempt Coterie's loggers from `disable_existing_loggers`. A level still silences them.
+
+    `dictConfig` and `fileConfig` apply that option by default, and a program may call them at any time.
+    """
+    for name, logger in logging.root.manager.loggerDict.copy().items():
+        if name.partition(".")[0] == "coterie" and isinstance(logger, logging.Logger):
+            kind: type = type(logger)
+            logger.__class__ = _always_enabled(kind)
+
+
+class _AlwaysEnabled:
+    disabled = property(lambda _logger: False, lambda _logger, _value: None)
+
+
+@cache
+def _always_enabled(kind: type) -> type:
+    """Return a subclass of `kind`, which may be the application's own class of loggers."""
+    if issubclass(kind, _AlwaysEnabled):
+        return kind
+    return type(kind.__name__, (_AlwaysEnabled, kind), {})
+
+
 def configure(levels: str, form: str, node: str, *, own_process: bool) -> None:
     """Apply `levels`, and log to standard error unless the application has its own handlers.
 
@@ -288,6 +312,7 @@ def configure(levels: str, form: str, node: str, *, own_process: bool) -> None:
     that is added later takes precedence.
     """
     audit = logging.getLogger("coterie.audit")
+    keep_loggers_enabled()
     if not audit.level:
         audit.setLevel(logging.INFO)  # Actions and denials are logged at any root level.
     for name, level in parse_levels(levels).items():
