@@ -26,6 +26,7 @@ from coterie._core.node.engines import open_checked_engines, open_engines
 from coterie._core.node.extensions import Extensible, OpenedEngines
 from coterie._core.node.moved import Ends, Move, is_engine_metadata, read_move, write_move
 from coterie._core.node.moved_log import MovedLog, copied
+from coterie._core.node.successor import NOTICED_WITHIN_S
 from coterie._core.ports import Log, Store, mask_url
 from coterie._core.ports.log import Record, Stored
 from coterie._core.ports.run_table import is_run_key
@@ -194,9 +195,10 @@ async def copy_data(
     clock = SystemClock()
     entropy = SystemEntropy()
     new = replace(config, engine=to, store="", events=events_to or config.events)
+    old = replace(config, data_loss="accept")  # Copying is the way out of an engine that may lose data.
     async with AsyncExitStack() as stack:
         opened = await open_checked_engines(
-            app.name, config, stack, clock=clock, entropy=entropy, moving_to=_address_of(new.engine)
+            app.name, old, stack, clock=clock, entropy=entropy, moving_to=_address_of(new.engine)
         )
         source = _Data(app, config, opened)
         target = _Data(app, new, await open_engines(app.name, new, stack, clock=clock, entropy=entropy))
@@ -219,6 +221,7 @@ async def copy_data(
         successor = Successor(source.store, app.name)
         try:
             await successor.write(_address_of(new.engine))
+            await asyncio.sleep(NOTICED_WITHIN_S)
             if app.declared(BaseTables):
                 await source.wait_for_open_transactions()
             await _check_copy(source, target, topics or {})

@@ -106,6 +106,9 @@ def cell(name: str) -> tuple[App, Task[[], str]]:
     return app, where
 
 
+async def sum_up() -> None: ...
+
+
 @pytest.fixture
 def urls(tmp_path: Path) -> list[str]:
     return [f"sqlite:///{tmp_path}/{number}.db" for number in range(2)]
@@ -127,6 +130,22 @@ def test_only_the_command_line_overrides_the_engine_of_an_app(
     (tmp_path / "secret").write_text("redis://secret")
     assert resolve(command_line, environ, tmp_path, app=App("shop-1"))[0].engine == expected
     assert resolve({}, environ, tmp_path, app=App("shop-0"))[0].engine == "redis://all"
+
+
+def test_a_cell_does_not_fall_back_to_the_general_engine_if_another_has_its_own(tmp_path: Path) -> None:
+    apps = [cell("east")[0], cell("west")[0], App("headquarters")]
+    apps[2].task(sum_up)
+
+    def engines(**variables: str) -> list[str]:
+        environ = {"COTERIE_ENGINE": "redis://all"} | variables
+        return [resolve({}, environ, tmp_path, app=app)[0].engine.removeprefix("redis://") for app in apps]
+
+    with pytest.raises(InvalidConfiguration, match=r"'west' has no engine.*COTERIE_APP_WEST_ENGINE"):
+        engines(COTERIE_APP_EAST_ENGINE="redis://east")
+    assert engines() == ["all", "all", "all"]
+    own = {"COTERIE_APP_EAST_ENGINE": "redis://east", "COTERIE_APP_WEST_ENGINE": "redis://all"}
+    assert engines(**own) == ["east", "all", "all"]
+    assert engines(COTERIE_APP_HEADQUARTERS_ENGINE="redis://own") == ["all", "all", "own"]
 
 
 @pytest.mark.parametrize(

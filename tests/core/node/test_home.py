@@ -49,6 +49,24 @@ async def test_another_folder_finds_the_database_beside_the_program(shop: Any) -
     assert not Path(".coterie").exists()
 
 
+async def test_the_first_process_creates_the_database_beside_the_program(
+    shop: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await put(shop, 1)
+    assert not any(Path().iterdir())
+    monkeypatch.chdir("../srv")
+    assert Path(".coterie/shop.db").exists()
+    assert await get(shop) == 1
+
+
+@once
+async def test_a_volume_in_the_current_folder_gets_the_database_and_keeps_it(shop: Any) -> None:
+    Path(".coterie").mkdir()
+    await put(shop, 1)
+    assert await get(shop) == 1
+    assert not Path("../srv/.coterie").exists()
+
+
 @once
 @pytest.mark.parametrize("line", ['engine = "sqlite:///var/shop.db"', 'data = "var"', 'engine_file = "url"'])
 async def test_the_paths_in_the_settings_of_a_program_begin_in_its_folder(shop: Any, line: str) -> None:
@@ -63,7 +81,7 @@ async def test_the_paths_in_the_settings_of_a_program_begin_in_its_folder(shop: 
 async def test_an_engine_in_each_folder_is_refused_until_one_is_chosen(
     shop: Any, has_settings: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    await put(shop, 1)
+    await put(shop, 1, config=NodeConfig(data=".coterie"))
     if has_settings:
         Path("../srv/coterie.toml").write_text('engine = "memory:"')
     else:
@@ -118,6 +136,6 @@ async def test_data_at_the_literal_path_is_not_left_behind(
 
 @once
 async def test_git_ignores_the_default_data_folder(shop: Any) -> None:
-    await put(shop, 1)
+    await put(shop, 1, config=NodeConfig(data=".coterie"))
     subprocess.run(["git", "init", "--quiet"], check=True)
     assert subprocess.check_output(["git", "status", "--porcelain"]) == b""

@@ -4,7 +4,7 @@ import asyncio
 import subprocess
 import sys
 from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager, suppress
 from pathlib import Path
 from runpy import run_path
 from typing import Any
@@ -19,7 +19,8 @@ from servers import fresh_name, shared
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from coterie import App, Node, NodeConfig
-from coterie.errors import InvalidConfiguration
+from coterie._core.system import mounts
+from coterie.errors import CorruptData, InvalidConfiguration, Unavailable
 from coterie.testing.postgres.folder import Folder, is_ready
 
 pytestmark = pytest.mark.ci
@@ -34,10 +35,20 @@ app, metadata = App("shop"), sa.MetaData()
 database = sa.create_engine({url!r}.replace("postgresql:", "postgresql+psycopg:"), poolclass=sa.NullPool)
 app.sqlalchemy(database, metadata)
 metadata.create_all(database)
+stock = app.map("stock", int)
+mails = []
 
 @app.task
 async def mail(name: str) -> str:
+    mails.append(name)
     return name
+"""
+START = """
+import runpy, sys
+
+program = runpy.run_path(sys.argv[1])
+with program["app"].sync.connect(sys.argv[2]):
+    program["mail"].sync.start("grace")
 """
 
 
@@ -47,18 +58,31 @@ class Site:
     def __init__(self, database: str, engine: str = "") -> None:
         self.database = database
         self.engine = engine or database
-        self._file = Path(f"{fresh_name('site')}.py")
-        self._file.write_text(PROGRAM.format(url=database))
-        program = run_path(str(self._file))
+        self.file = Path(f"{fresh_name('site')}.py")
+        self.file.write_text(PROGRAM.format(url=database))
+        program = run_path(str(self.file))
         self.app: Any = program["app"]
         self.mail: Any = program["mail"]
+        self.stock: Any = program["stock"]
+        self.mails: list[str] = program["mails"]
+        self._metadata: sa.MetaData = program["metadata"]
+        self._sql: sa.Engine = program["database"]
+
+    def empty_all_tables(self) -> None:
+        with self._sql.begin() as connection:
+            for table in reversed(self._metadata.sorted_tables):
+                connection.execute(table.delete())
+
+    async def start_without_a_node(self, name: str) -> None:
+        async with self.app.connect(self.engine):
+            await self.mail.options(id=name).start(name)
 
     @asynccontextmanager
-    async def running(self) -> AsyncIterator[None]:
+    async def running(self) -> AsyncIterator[Node]:
         node = Node(self.app, NodeConfig(engine=self.engine, http="off"))
         await node.start()
         try:
-            yield
+            yield node
         finally:
             await node.close()
 
@@ -73,7 +97,7 @@ class Site:
             assert "coterie data reset-engine" in str(refusal.value)
 
     async def data(self, command: str, *words: str) -> Ran:
-        return await asyncio.to_thread(coterie, "data", command, self._file, *words, "--engine", self.engine)
+        return await asyncio.to_thread(coterie, "data", command, self.file, *words, "--engine", self.engine)
 
     async def confirm(self) -> None:
         reset = await self.data("reset-engine", "--yes")
@@ -99,6 +123,15 @@ def new_database(options: str = "") -> str:
 def run_postgres_program(name: str, *words: str) -> None:
     binary = shared("postgres").binary
     subprocess.run([binary.beside(name), *words], env=binary.environment(), check=True)
+
+
+def restore_over(url: str) -> None:
+    """Replace a database that is in use with the file `dump`, which holds its locks meanwhile."""
+    options = "--clean", "--if-exists", "--single-transaction", f"--dbname={url}", "dump"
+    for _ in range(9):
+        with suppress(subprocess.CalledProcessError):  # It may lose a deadlock against a node.
+            return run_postgres_program("pg_restore", *options)
+    return run_postgres_program("pg_restore", *options)
 
 
 @on_postgres
@@ -134,6 +167,74 @@ async def test_another_database_does_not_take_the_work_of_an_engine(kind: str) -
 
 
 @on_postgres
+@pytest.mark.parametrize("source", ["another database", "itself"])
+async def test_a_running_node_stops_before_it_claims_a_restored_run(source: str) -> None:
+    staging = Site(new_database())
+    production = staging if source == "itself" else Site(new_database())
+    async with staging.running() as node:
+        # These block the event loop, so the node first sees the run in the restored data.
+        subprocess.run([sys.executable, "-c", START, production.file, production.engine], check=True)
+        run_postgres_program("pg_dump", "--format=custom", "--file=dump", production.engine)
+        restore_over(staging.engine)
+        with pytest.raises(CorruptData, match=r"was replaced.*reset-engine"):
+            await node.wait_failed()
+    assert staging.mails == []
+    await staging.confirm()
+
+
+@on_postgres
+async def test_a_connected_process_works_again_once_a_restore_is_confirmed() -> None:
+    site = Site(new_database())
+    async with site.app.connect(site.engine):
+        await site.stock.put("tea", 1)
+        run_postgres_program("pg_dump", "--format=custom", "--file=dump", site.engine)
+        await asyncio.to_thread(restore_over, site.engine)
+        for _ in range(2):
+            with pytest.raises(Unavailable):
+                await site.stock.put("tea", 2)
+        await site.confirm()
+        assert await site.stock.get("tea") == 1
+        await site.stock.put("tea", 3)
+
+
+@pytest.mark.parametrize("kind", ["sqlite", pytest.param("postgres", marks=on_postgres)])
+async def test_a_database_whose_tables_were_emptied_keeps_working(kind: str) -> None:
+    site = Site(new_database()) if kind == "postgres" else Site("sqlite:///shop.db", "sqlite:///engine.db")
+    await site.works()
+    site.empty_all_tables()
+    await site.start_without_a_node("grace")
+    async with site.running():
+        assert await site.mail.handle("grace").result() == "grace"
+        site.empty_all_tables()
+        await site.start_without_a_node("alan")
+        assert await site.mail.handle("alan").result() == "alan"
+    await site.works()
+
+
+async def test_a_sqlite_database_may_be_deleted_and_created_again() -> None:
+    for _ in range(2):
+        await Site("sqlite:///shop.db", engine="sqlite:///engine.db").works()
+        Path("shop.db").unlink()
+
+
+@on_postgres
+async def test_a_database_may_be_created_again_unless_runs_are_open() -> None:
+    url = new_database()
+
+    def created_again() -> Site:
+        name = sa.make_url(url).database
+        execute(shared("postgres").url, f"DROP DATABASE {name} WITH (FORCE)")
+        execute(shared("postgres").url, f"CREATE DATABASE {name}")
+        return Site(url, engine="sqlite:///engine.db")
+
+    await created_again().works()
+    site = created_again()
+    await site.works()
+    await site.start_without_a_node("grace")
+    await created_again().is_refused("the database 'main' is not the one")
+
+
+@on_postgres
 async def test_a_caller_checks_an_async_database_without_using_its_pool() -> None:
     production, staging = (Site(new_database(), engine="sqlite:///engine.db") for _ in range(2))
     await production.works()
@@ -164,6 +265,43 @@ async def test_the_source_of_a_copy_is_refused_until_the_app_returns_to_it() -> 
     await new.works()
     await old.confirm()
     await old.works()
+
+
+async def test_a_process_that_stays_connected_does_not_write_to_the_source_of_a_copy() -> None:
+    old = Site("sqlite:///shop.db", engine="sqlite:///old.db")
+    async with old.app.connect(old.engine):
+        await old.stock.put("tea", 1)
+        assert (await old.data("copy", "sqlite:///new.db")).returncode == 0
+        for write in (lambda: old.stock.put("tea", 2), lambda: old.mail.start("ada")):
+            with pytest.raises(InvalidConfiguration, match="was moved from this engine"):
+                await write()
+        await old.confirm()
+        while True:
+            with suppress(InvalidConfiguration):
+                assert await old.stock.get("tea") == 1
+                break
+            await asyncio.sleep(0.01)
+
+
+@pytest.mark.parametrize("kind", ["nfs4", "cifs", "virtiofs", "9p", "fuse.grpcfuse", "overlay"])
+async def test_a_sqlite_file_is_refused_on_a_network_but_not_in_a_bind_mount(
+    kind: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    site = Site("sqlite:///shop.db", engine="sqlite:///shared%20disk/engine.db")
+    await site.start_without_a_node("grace")
+    Path("mounts").write_text(
+        f"a / nfs rw 0 0\nb {Path.cwd()} ext4 rw 0 0\nc {Path.cwd()}/shared\\040disk {kind} rw 0 0\n"
+    )
+    monkeypatch.setattr(mounts, "MOUNTS", Path("mounts"))
+    if kind in {"nfs4", "cifs"}:
+        with pytest.raises(InvalidConfiguration, match=rf"network file system \({kind}\).*coterie data copy"):
+            await site.works()
+        if kind == "cifs":
+            return
+        assert (await site.data("copy", "sqlite:///local.db")).returncode == 0
+        site.engine = "sqlite:///local.db"
+    async with site.running():
+        assert await site.mail.handle("grace").result() == "grace"
 
 
 @on_postgres
@@ -237,6 +375,24 @@ async def serving(folder: Folder) -> AsyncIterator[str]:
         yield f"postgresql://postgres@/{{}}?host={folder.data}"
     finally:
         shell.communicate(b"\n")
+
+
+@pytest.mark.nightly
+async def test_a_restore_to_a_point_in_time_is_refused_but_a_moved_disk_is_not(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    with initialized(18, monkeypatch) as (folder, _):
+        async with serving(folder) as url:
+            await Site(url.format("postgres")).works()
+        folder.configure({"port": "5433"})
+        async with serving(folder) as url:
+            await Site(url.format("postgres") + "&port=5433").works()
+        folder.configure({"port": "5432", "recovery_target_time": "2027-01-01 12:00:00+00"})
+        async with serving(folder) as url:
+            restored = Site(url.format("postgres"))
+            await restored.is_refused("restored or moved copy.*restored to 2027-01-01")
+            await restored.confirm()
+            await restored.works()
 
 
 @pytest.mark.nightly

@@ -4,6 +4,7 @@ A cron job or a service starts in some other folder than the nodes do. If it cre
 would ever see its tasks.
 """
 
+import os
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -28,6 +29,20 @@ def home_of_program(app: Declarations) -> Path | None:
         if folder != here and ((folder / CONFIG_FILE).is_file() or database_in(folder, app.name).is_file()):
             return folder
     return None
+
+
+def folder_for_new_data(app: Declarations) -> Path | None:
+    """Return the folder of a program that has no data yet, or None if the current folder should get the data.
+
+    It should if somebody has prepared a `.coterie` there, such as a container's volume.
+    """
+    if Path(DATA_FOLDER).is_dir() and not any(Path(DATA_FOLDER).glob("*.db")):
+        return None
+    roots = list(_import_roots(app))
+    if not roots or Path.cwd() in roots:
+        return None
+    folder = roots[0].parent if roots[0].name == "src" else roots[0]
+    return folder if os.access(folder, os.W_OK) else None
 
 
 def _import_roots(app: Declarations) -> Iterator[Path]:

@@ -26,6 +26,7 @@ from .default_engine import require_engine
 from .engines import check_guarantees, open_checked_engines
 from .extensions import Extensible, Network, OpenedEngines, OpenEngines
 from .settings import configured
+from .successor import refusing_once_moved
 
 
 @asynccontextmanager
@@ -60,12 +61,13 @@ async def open_runtime(
     config = configured(app, config)
     if ports is None:
         require_engine(app, config)
+    may_be_moved = ports is None and not node
     async with AsyncExitStack() as stack:
         with app.state(CommandLine).rewriting_hints():
             ports = await _open_ports(app, config, ports, stack, node=node)
         for engine in ports.engines:
             if isinstance(engine, HasSequences):
-                engine.on_sequences_behind = fail
+                engine.on_refusal = fail
         blocks = tuple(blocks_of_process(app, config, ports, blocks, node=node, serves=node or serves))
         check_guarantees(app, ports.store, blocks)
         runtime = Runtime(
@@ -83,6 +85,8 @@ async def open_runtime(
         stack.push_async_callback(runtime.close)
         with app.state(CommandLine).rewriting_hints():
             await runtime.open()
+        if may_be_moved:
+            await stack.enter_async_context(refusing_once_moved(runtime))
         yield runtime
 
 

@@ -31,9 +31,10 @@ from ..kernel.settings.config import (
 from ..ports.logins import LOGIN_SOURCES, login_of_url
 from ..ranges import check_known
 from ..system.paths import meant_path
+from .cells import refuse_forgotten_cell
 from .default_engine import with_default_engine
 from .extensions import Extensible, Extension
-from .home import database_in, home_of_program
+from .home import database_in, folder_for_new_data, home_of_program
 
 _log = logging.getLogger("coterie")
 
@@ -107,13 +108,16 @@ def resolve(
     if app is None or directory is not None or names_data or Path(CONFIG_FILE).exists():
         return read(directory or Path())
     home = home_of_program(app)
-    if home is None:
-        return read(Path())
-    if not database_in(Path(), app.name).exists():
+    has_database = database_in(Path(), app.name).exists()
+    if home is not None and not has_database:
         return read(home, is_elsewhere=True)
     config, settings = read(Path())
-    if not (config.store or configured(app, config).engine):
-        _refuse_two_engines(app, read(home, is_elsewhere=True)[0], home)
+    elsewhere = home if has_database else folder_for_new_data(app)
+    if elsewhere is None or config.store or configured(app, config).engine:
+        return config, settings
+    if not has_database:
+        return read(elsewhere, is_elsewhere=True)
+    _refuse_two_engines(app, read(elsewhere, is_elsewhere=True)[0], elsewhere)
     return config, settings
 
 
@@ -157,10 +161,12 @@ def _resolve_in(
     file = read_file(path, extensions, strict=strict)
     settings = {name: _find(option, command_line, environ, file, path) for name, option in options.items()}
     if app is not None:
-        table = _table(_table(file, _APPS, path), app.name, path)
-        own = _find(OPTIONS["engine"], command_line, environ, table, path, prefix=app_variable(app.name, ""))
+        engine_of = partial(_own_engine, command_line, environ, file, path)
+        own = engine_of(app.name)
         if own.value:
             settings["engine"] = own
+        else:
+            refuse_forgotten_cell(app, lambda name: bool(engine_of(name).value))
     if is_elsewhere:
         settings = {name: _anchored(setting, directory) for name, setting in settings.items()}
     try:
@@ -173,6 +179,18 @@ def _resolve_in(
     except InvalidConfiguration as error:
         raise _with_sources(error, settings) from error
     return config, list(settings.values())
+
+
+def _own_engine(
+    command_line: Mapping[str, object],
+    environ: Mapping[str, str],
+    file: Mapping[str, object],
+    path: Path,
+    app: str,
+) -> Setting:
+    """Return the setting for the engine of one app. Its value is empty if the general one applies."""
+    table = _table(_table(file, _APPS, path), app, path)
+    return _find(OPTIONS["engine"], command_line, environ, table, path, prefix=app_variable(app, ""))
 
 
 def _with_absolute_files(environ: Mapping[str, str]) -> Mapping[str, str]:

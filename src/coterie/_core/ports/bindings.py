@@ -17,11 +17,12 @@ type Key[T] = type[T] | tuple[type[T], object]
 class Bindings:
     """The objects that blocks register for handles and other blocks. A key includes the type of its value."""
 
-    __slots__ = ("_entries", "_refusals", "_thread")
+    __slots__ = ("_entries", "_refusals", "_suspended", "_thread")
 
     def __init__(self, entries: Mapping[object, object] | None = None) -> None:
         self._entries = dict(entries or {})
         self._refusals: dict[object, Callable[[], Exception]] = {}
+        self._suspended: dict[object, object] = {}
         self._thread = get_ident()
 
     def __setitem__[T](self, key: Key[T], value: T) -> None:
@@ -43,7 +44,7 @@ class Bindings:
         """Return the entry. If there is none, raise the error registered by `refuse`, or return None."""
         found = self._entries.get(key)
         if found is None:
-            error = self._refusals.get(key[1] if isinstance(key, tuple) else key)
+            error = self._refusals.get(_subject_of(key))
             if error:
                 raise error()
         return cast("T | None", found)
@@ -67,3 +68,20 @@ class Bindings:
     def refuse(self, subject: object, error: Callable[[], Exception]) -> None:
         """Make every lookup of `subject`, a type or declaration that this node lacks, raise `error()`."""
         self._refusals[subject] = error
+
+    def suspend(self, kind: type, error: Callable[[], Exception]) -> None:
+        """Until `resume`, make the lookups of `kind` and of all declarations raise `error()`."""
+        for key in [key for key in self._entries if key is kind or isinstance(key, tuple)]:
+            self.refuse(_subject_of(key), error)
+            self._suspended[key] = self._entries.pop(key)
+
+    def resume(self) -> None:
+        """Undo `suspend`."""
+        while self._suspended:
+            key, value = self._suspended.popitem()
+            self._entries[key] = value
+            self._refusals.pop(_subject_of(key), None)
+
+
+def _subject_of(key: object) -> object:
+    return key[1] if isinstance(key, tuple) else key

@@ -128,8 +128,8 @@ class HasConnectionPool(Protocol):
 class HasSequences(Protocol):
     """An `Engine` whose versions come from counters that a copy of its data may have left behind."""
 
-    on_sequences_behind: Callable[[CorruptData], None]
-    """Called if the open engine finds that it would repeat a version. Until that is repaired, calls fail."""
+    on_refusal: Callable[[CorruptData], None]
+    """Called if the open engine would repeat a version, or was replaced. Calls fail until a repair."""
 
     async def check_sequences(self) -> None:
         """Raise `CorruptData` if the engine would repeat a version."""

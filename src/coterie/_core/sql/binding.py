@@ -6,14 +6,20 @@ from contextlib import ExitStack, suppress
 from functools import cached_property, partial
 from typing import Any, Literal, NamedTuple
 
+from msgspec.structs import replace
+
 from ..concurrency.background import cancel_and_wait, ignore_error
 from ..concurrency.threads import Threads
 from ..effects.error_registry import ErrorRegistry
 from ..effects.stalls import mark_waiting_on
 from ..errors import Outcome, Unavailable
 from ..kernel.runtime import Runtime
+from ..ports.guarantees import SharingScope
 from ..ports.places import Place
 from ..ports.run_table import BlockingSession
+from ..runs.client import Runs
+from ..runs.search import checked_filter, find_runs
+from ..runs.state import UNFINISHED
 from ..storage.places import PlaceRecord
 from ..system.sql_locks import BLOCKING_SESSIONS, BLOCKING_SESSIONS_OF_MYSQL
 from .connector import THE_DATABASE, Connector, Dialect, OwnSql, Sql, SqlResult
@@ -40,6 +46,15 @@ class StuckRow(NamedTuple):
     id: int
     subject: str
     error: str
+
+
+class Places(NamedTuple):
+    """Where the engine expects a database, and where it is."""
+
+    recorded: Place
+    found: Place
+    has_lost_id: bool
+    """Whether it is the recorded database, but was emptied or created again."""
 
 
 _USE_INDEXES = """
@@ -72,7 +87,8 @@ class TablesBinding:
         self._threads = Threads(4, "coterie-tables")
         self._bridged: set[asyncio.Task[Any]] = set()
         self._engine: EngineIdentity | None = None
-        self._record = EngineRecord(connector, source)
+        is_engine_local = runtime.ports.store.guarantees.scope < SharingScope.NETWORK
+        self._record = EngineRecord(connector, source, is_engine_local=is_engine_local)
         self._place_record = PlaceRecord(runtime.ports.store, runtime.app.name, source.partition("/")[2])
         # Each test has a new engine, and may reuse its database.
         self._ignores_record = runtime.ports.is_for_tests
@@ -163,24 +179,39 @@ class TablesBinding:
         """
         if self._ignores_record:
             return
-        self.check_place(await self.places())
+        places = await self.places()
+        self.check_place(places)
         engine = await self._identity()
         await self._call_connected(lambda sql: self._record.claim(sql, engine))
-        claim = partial(self._record.claim_place, entropy=self.runtime.ports.entropy)
+        id_ = None
+        if places is not None and places.has_lost_id:
+            id_ = places.recorded.id
+            await self._place_record.write(replace(places.found, id=id_))
+        claim = partial(self._record.claim_place, entropy=self.runtime.ports.entropy, id_=id_)
         await self._place_record.claim(partial(self._call_connected, claim))
 
-    async def places(self) -> tuple[Place, Place] | None:
-        """Return the place that the engine has recorded for this database, if any, and its actual place."""
+    async def places(self) -> Places | None:
+        """Return the recorded and the actual place of this database, or None if the engine has no record."""
         # In this order, because a database gets its id before the engine records that.
         recorded = None if self._ignores_record else await self._place_record.read()
         if recorded is None:
             return None
-        return recorded, await self._call_connected(self._record.place)
+        found = await self._call_connected(self._record.place)
+        has_lost_id = found.was_emptied(recorded)
+        if not has_lost_id and found.was_recreated(recorded):
+            has_lost_id = not await self._has_open_runs()  # Those may refer to rows of the old database.
+        return Places(recorded, found, has_lost_id)
 
-    def check_place(self, places: tuple[Place, Place] | None) -> None:
+    async def _has_open_runs(self) -> bool:
+        runs = self.runtime.bindings.get(Runs)
+        if runs is None:
+            return False
+        return bool(await find_runs(runs, checked_filter(runs, {"status": UNFINISHED}), limit=1))
+
+    def check_place(self, places: Places | None) -> None:
         """Raise `InvalidConfiguration` if `places` shows that the engine works with another database."""
-        if places is not None:
-            self._place_record.check(*places)
+        if places is not None and not places.has_lost_id:
+            self._place_record.check(places.recorded, places.found)
 
     async def recorded_engine(self) -> EngineIdentity | None:
         """Return the engine that drains the outbox, if one is recorded."""

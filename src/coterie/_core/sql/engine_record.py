@@ -9,6 +9,7 @@ A second row has the database's own random id, which is part of the place that t
 
 import asyncio
 import re
+import socket
 from collections.abc import Callable
 from contextlib import suppress
 from typing import NamedTuple
@@ -69,7 +70,8 @@ async def engine_identity(store: Store, app: str, url: str, entropy: Entropy) ->
 class EngineRecord:
     """The rows of one `source` in the table `coterie_engine`. Methods that take `sql` block."""
 
-    def __init__(self, connector: Connector, source: str) -> None:
+    def __init__(self, connector: Connector, source: str, *, is_engine_local: bool = False) -> None:
+        self._is_engine_local = is_engine_local
         self._connector = connector
         self._source = source
         self._source_of_id = f"{source}/id"
@@ -112,19 +114,22 @@ class EngineRecord:
         select = "SELECT engine_id FROM coterie_engine WHERE source = :source"
         id_ = next((row[0] for row in sql.execute(select, source=self._source_of_id).rows), None)
         if self._connector.dialect is Dialect.SQLITE:
-            return Place(id=id_)
+            [[file]] = sql.execute("SELECT file FROM pragma_database_list WHERE name = 'main'").rows
+            # Only with a shared engine can two machines mean different files by the same path.
+            return Place(id=id_, address=file if self._is_engine_local else f"{socket.gethostname()} {file}")
         if self._connector.dialect is Dialect.MYSQL:
-            return Place(id=id_, database=sql.execute("SELECT DATABASE()").rows[0][0])
+            [[name, address]] = sql.execute("SELECT DATABASE(), CONCAT(@@hostname, ' port ', @@port)").rows
+            return Place(id=id_, database=name, address=address)
         [row] = sql.execute(POSTGRES_PLACE.format(table="coterie_step")).rows
         system = sql.execute(POSTGRES_SYSTEM).rows[0][0] if row[-1] else None
         return Place.on_postgres(row, system, id_)
 
-    def claim_place(self, sql: Sql, entropy: Entropy) -> Place:
-        """Give this database an id if it has none, and return its place."""
+    def claim_place(self, sql: Sql, entropy: Entropy, id_: str | None = None) -> Place:
+        """Give this database `id_` or a new id, if it has none, and return its place."""
         place = self.place(sql)
         if place.id is not None:
             return place
-        self._insert_if_absent(sql, self._source_of_id, entropy.secret(16).hex(), "")
+        self._insert_if_absent(sql, self._source_of_id, id_ or entropy.secret(16).hex(), "")
         return self.place(sql)
 
     def _insert_if_absent(self, sql: Sql, source: str, id_: str, url: str) -> None:

@@ -7,7 +7,7 @@ The entries lie among the markers of the format, which `coterie data copy` omits
 """
 
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from contextlib import aclosing, suppress
 
 import msgspec
 
@@ -29,33 +29,34 @@ class PlaceRecord:
         self._store = store
         self._database = database
         name = "engine" if database is None else f"database/{database}"
-        self._key = f"{markers_prefix(app)}place/{name}"
+        self.key: str = f"{markers_prefix(app)}place/{name}"
 
     async def read(self) -> Place | None:
         """Return the recorded place, if there is one."""
-        entry = await self._store.get(self._key)
+        entry = await self._store.get(self.key)
         return None if entry is None else _decode(entry.value)
 
     async def write(self, place: Place) -> None:
         """Record `place`, whatever was recorded before."""
         await self._store.commit(Commit((self._put(place),)))
 
-    async def claim(self, find: FindPlace) -> None:
-        """Record the place that `find` returns. Raises `InvalidConfiguration` if another one is recorded."""
+    async def claim(self, find: FindPlace) -> Place:
+        """Record and return the result of `find`. Raises `InvalidConfiguration` if another is recorded."""
         while True:
-            entry = await self._store.get(self._key)
+            entry = await self._store.get(self.key)
             found = await find()
             if entry is not None:
                 recorded = _decode(entry.value)
                 self.check(recorded, found)
-                if not found.adds_to(recorded):
-                    return
-            unchanged = Check(self._key, ABSENT if entry is None else entry.version)
+                found = found.updated(recorded)
+                if found == recorded:
+                    return found
+            unchanged = Check(self.key, ABSENT if entry is None else entry.version)
             # After a conflict, compare with what the other process has recorded.
             with suppress(Conflict):
                 with suppress(PermissionDenied):  # A role that only reads leaves the record to the nodes.
                     await self._store.commit(Commit((self._put(found),), checks=(unchanged,)))
-                return
+                return found
 
     def check(self, recorded: Place | None, found: Place) -> None:
         """Raise `InvalidConfiguration` if `found` is another place than `recorded`, the result of `read`."""
@@ -75,7 +76,7 @@ class PlaceRecord:
         )
 
     def _put(self, place: Place) -> Put:
-        return Put(self._key, msgspec.msgpack.encode(place))
+        return Put(self.key, msgspec.msgpack.encode(place))
 
 
 class Successor:
@@ -84,7 +85,8 @@ class Successor:
     def __init__(self, store: Store, app: str) -> None:
         self._store = store
         self._app = app
-        self._key = f"{markers_prefix(app)}place/successor"
+        self._prefix = f"{markers_prefix(app)}place/"
+        self._key = f"{self._prefix}successor"
 
     async def read(self) -> str | None:
         """Return the URL of the engine that the app's data was moved to, if it was."""
@@ -102,9 +104,20 @@ class Successor:
     async def check(self, allowed: str | None = None) -> None:
         """Raise `InvalidConfiguration` if the data was moved, except to the URL `allowed`."""
         url = await self.read()
-        if url not in {None, allowed}:
-            raise InvalidConfiguration(
-                f"the data of the app {self._app!r} was moved from this engine to {url}. Nothing was changed",
-                hint="set COTERIE_ENGINE to that engine; to return to this one, without what has happened "
-                "since the copy, run `coterie data reset-engine TARGET`",
-            )
+        if url is not None and url != allowed:
+            raise self.refusal(url)
+
+    def refusal(self, url: str) -> InvalidConfiguration:
+        """Return the error for a process that uses this engine, although the data was moved to `url`."""
+        return InvalidConfiguration(
+            f"the data of the app {self._app!r} was moved from this engine to {url}. Nothing was changed",
+            hint="set COTERIE_ENGINE to that engine; to return to this one, without what has happened "
+            "since the copy, run `coterie data reset-engine TARGET`",
+        )
+
+    async def follow(self, on_change: Callable[[str | None], None]) -> None:
+        """Pass what `read` would return to `on_change`, at once and after each change, until cancelled."""
+        async with aclosing(self._store.watch(self._prefix)) as watch:
+            async for batch in watch:
+                if batch.snapshot or any(change.key == self._key for change in batch.changes):
+                    on_change(await self.read())

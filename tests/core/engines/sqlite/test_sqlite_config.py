@@ -38,6 +38,7 @@ def test_a_url_names_a_file(url: str, path: str, synchronous: str) -> None:
     [
         ("sqlite:", "write sqlite:///relative"),
         ("sqlite:a.db", "write sqlite:///relative"),
+        ("sqlite:/srv/a.db", "write sqlite:////srv/a.db for the absolute path, or sqlite:///srv/a.db"),
         ("sqlite://a.db", "write sqlite:///relative"),
         ("sqlite://host/a.db", "write sqlite:///relative"),
         ("sqlite:///", "write sqlite:///relative"),

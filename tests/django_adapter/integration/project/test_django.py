@@ -419,3 +419,78 @@ def test_the_django_guide_runs(tmp_path: Path) -> None:
     run([sys.executable, "manage.py", "makemigrations", "polls"])
     run([sys.executable, "manage.py", "test", "polls.tests"])
     run([sys.executable, "-m", "pytest", "-q", "--ds=mysite.settings", "polls/test_votes.py"])
+
+
+RAW_CURSORS = """
+from django.db import connection
+from coterie._core.sql.once import committing_once
+from coterie.django import db
+
+def by_callproc():
+    with connection.cursor() as cursor:
+        cursor.callproc("nextval", ["invoices"])
+        return cursor.fetchone()
+
+def by_the_driver():
+    return connection.connection.execute("SELECT nextval('invoices')").fetchone()
+
+def by_the_cursor_of_the_driver():
+    with connection.cursor() as cursor:
+        return cursor.cursor.execute("SELECT nextval('invoices')").fetchone()
+
+def by_reading():
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT clock_timestamp()")
+        return cursor.fetchone()
+
+ways = [by_callproc, by_the_driver, by_the_cursor_of_the_driver, by_reading]
+
+@db.transaction
+def select(way: int) -> str:
+    return str(ways[way]())
+
+connection.cursor().execute("CREATE SEQUENCE invoices")
+for way in range(len(ways)):
+    results = set()
+    for attempt in range(2):
+        with committing_once(str(way), "task/1"):
+            results.add(select(way))
+    print(len(results))
+"""
+
+
+@on_postgres
+def test_a_retry_repeats_a_read_but_no_raw_cursor(project: Project) -> None:
+    project.run(MANAGE, "migrate")
+    assert project.run(MANAGE, "shell", "-v0", "-c", RAW_CURSORS).split() == ["1", "1", "1", "2"]
+
+
+RELOADED = """
+import asyncio
+from django.core.management import call_command
+from coterie import Node, NodeConfig
+from coterie.django import app
+from probe.tasks import note
+
+async def work():
+    node = Node(app, NodeConfig(http="off"))
+    await node.start()
+    try:
+        await note("a")
+    finally:
+        await node.close()
+
+asyncio.run(work())
+call_command("dumpdata", "--all", "--output=site.json")
+for command in (["flush", "--noinput"], ["loaddata", "site.json"]):
+    call_command(*command, verbosity=0)
+    with app.sync.connect():
+        pass
+    asyncio.run(work())
+"""
+
+
+@on_both
+def test_a_site_works_after_flush_and_loaddata(project: Project) -> None:
+    project.run(MANAGE, "migrate")
+    project.run(MANAGE, "shell", "-c", RELOADED)

@@ -60,6 +60,10 @@ class PostgresDatabase:
         """How many keys one transaction may lock. `inspect` derives it from the server's settings."""
         self.listen: Callable[[Any], Awaitable[None]] | None = None
         """Called with a connection just before it becomes the listener, which receives notifications."""
+        self.tables_oid: int | None = None
+        """The OID of the table `kv` that this process has accepted."""
+        self.on_new_tables: Callable[[], Awaitable[None]] | None = None
+        """Raises unless the process may work with tables that have another OID."""
         self._entropy = entropy
         self._loop = asyncio.get_running_loop()
         self._tag = tag_of(config)
@@ -69,6 +73,12 @@ class PostgresDatabase:
         self._listener_lock = asyncio.Semaphore()
         self._pending = 0
         self._ended = asyncio.Event()
+
+    async def check_tables(self, oid: int) -> None:
+        """Call `on_new_tables` if the table `kv` was created again."""
+        if self.on_new_tables is not None and self.tables_oid not in {None, oid}:
+            await self.on_new_tables()
+            self.tables_oid = oid
 
     async def query(
         self, statement: str, *values: object, idempotent: bool = True, listener: bool = False

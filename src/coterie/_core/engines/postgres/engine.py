@@ -1,15 +1,14 @@
 """Opens and closes the engine for PostgreSQL."""
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
-from typing import Any
 
 from ...errors import CorruptData, Outcome, Unavailable
 from ...ports.clock import Clock
 from ...ports.entropy import Entropy
-from ...ports.places import POSTGRES_PLACE, POSTGRES_SYSTEM, Place
+from ...ports.places import Place
 from ...ports.run_table import RunTable
 from ...ports.store import StoreGuarantees
 from ...ports.usage import ConnectionUsage, Usage
@@ -19,6 +18,7 @@ from .guarantees import DurabilitySettings, guarantees
 from .hints import Hints
 from .lifeline import SessionLifeline
 from .log import PostgresLog
+from .place import Fetch, PlaceGuard
 from .poller import Poller
 from .pool import IDLE_CONNECTIONS, MAX_CONNECTIONS
 from .run_table import ALLOWED_CONNECTIONS, PostgresRunTable
@@ -41,11 +41,13 @@ class PostgresEngine:
         self.log: PostgresLog = PostgresLog(database, self._poller, log, entropy)
         self._lanes = (self.store.commits, self.store.contended, self.log.appends)
         self._ending: asyncio.Task[None] | None = None
-        self.on_sequences_behind: Callable[[CorruptData], None] = lambda _: None
+        self.on_refusal: Callable[[CorruptData], None] = lambda _: None
         """See `HasSequences`."""
-        database.pool.check = lambda connection: self._refuse_old_sequences(connection.fetch)
+        self._guard = PlaceGuard(database.config)
+        database.pool.check = lambda connection: self._check_data(connection.fetch)
+        database.on_new_tables = partial(self._check_data, database.fetch)
         # A pooler can move to another server without a new connection.
-        after_failover = partial(self._refuse_old_sequences, database.fetch)
+        after_failover = partial(self._check_data, database.fetch)
         self._poller.start(self.store.changes, partial(self.store.end_lease, due=True), after_failover)
 
     @property
@@ -60,21 +62,25 @@ class PostgresEngine:
 
     async def place(self) -> Place:
         """See `HasPlace`."""
-        [row] = await self.database.query(POSTGRES_PLACE.format(table="coterie.kv"))
-        system = (await self.database.query(POSTGRES_SYSTEM))[0][0] if row[-1] else None
-        return Place.on_postgres(row, system)
+        return await self._guard.find(self.database.fetch)
+
+    def stay_at(self, place: Place, record_key: str) -> None:
+        """See `HasPlace`."""
+        self._guard.expect(place, record_key)
+        self.database.tables_oid = place.table
 
     async def check_sequences(self) -> None:
         """See `HasSequences`. A sample of the rows keeps this cheap."""
         await check_sequences(self.database.config, self.database.fetch)
 
-    async def _refuse_old_sequences(self, fetch: Callable[[str], Awaitable[list[Any]]]) -> None:
-        """Keep the engine without connections for as long as its sequences are behind their tables."""
+    async def _check_data(self, fetch: Fetch) -> None:
+        """Keep the engine without connections while it is a copy, or its sequences are behind."""
         try:
+            await self._guard.check(fetch)
             await check_sequences(self.database.config, fetch)
         except CorruptData as error:
             self.database.pool.disconnect()
-            self.on_sequences_behind(error)
+            self.on_refusal(error)
             # To a running call this is an outage, for which no run may fail.
             raise Unavailable(error.message, hint=error.hint, outcome=Outcome.NOT_APPLIED) from error
 

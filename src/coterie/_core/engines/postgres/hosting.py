@@ -77,7 +77,8 @@ class Hosting:
 
         If the operation is rejected, the branch is left unchanged.
         """
-        session = self._idle_sessions.pop() if self._idle_sessions else PostgresSession(self._entropy)
+        idle = self._idle_sessions
+        session = idle.pop() if idle else PostgresSession(self._database, self._entropy)
         key = await session.next_batch(self._database.query)
         config = self._database.config
         trouble: Exception | None = None

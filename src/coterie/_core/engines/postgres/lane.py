@@ -42,7 +42,7 @@ class BatchLane[O]:
         self._pack = pack
         self._unpack = unpack
         self._batcher: Batcher[O, int] = Batcher(self._send, config, max_batch=config.max_batch)
-        self._session = PostgresSession(entropy)
+        self._session = PostgresSession(database, entropy)
         self.batches: int = 0
         """How many transactions were sent."""
 

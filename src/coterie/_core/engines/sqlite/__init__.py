@@ -19,6 +19,7 @@ __all__ = ["ENGINE"]
 ENGINE = EngineDescriptor(
     name="sqlite",
     open="coterie._core.engines.sqlite.engine:open_engine",
+    open_persistent="coterie._core.engines.sqlite.engine:open_local_engine",
     migrations="coterie._core.engines.sqlite.migrations:SqliteMigrations",
     guarantees="coterie._core.engines.sqlite.guarantees:CONFIGURATIONS",
 )

@@ -1,5 +1,6 @@
 """The SQLite engine's URL format and limits."""
 
+import re
 from pathlib import Path
 from typing import Literal
 from urllib.parse import unquote
@@ -41,6 +42,12 @@ class SqliteConfig(msgspec.Struct, frozen=True, kw_only=True):
         """Parse a URL of the form `sqlite:///relative.db` or `sqlite:////absolute.db`."""
         parts = split_url(url)
         path = unquote(parts.path)
+        if parts.scheme == "sqlite" and len(path) > 1 and re.match(r"\w+:/[^/]", url):
+            raise InvalidConfiguration(
+                f"the path in {mask_url(url)!r} is ambiguous, because the URL has only one slash",
+                hint=f"write sqlite:///{parts.path} for the absolute path, or sqlite://{parts.path} for the "
+                "path below the current folder, where earlier releases have put the file",
+            )
         if (
             parts.scheme != "sqlite"
             or parts.netloc

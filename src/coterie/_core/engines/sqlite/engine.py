@@ -12,6 +12,7 @@ from ...ports.clock import Clock
 from ...ports.engine import Space
 from ...ports.entropy import Entropy
 from ...ports.usage import Usage
+from ...system.mounts import file_system_of
 from .config import SqliteConfig
 from .guarantees import guarantees
 from .lifeline import FileLifeline
@@ -20,6 +21,8 @@ from .member import WriterCandidate
 from .schema import OpenFile, connect
 from .store import SqliteStore
 
+_NETWORK_FILE_SYSTEMS = {"nfs", "nfs4", "cifs", "smb3"}
+"""The folders that a virtual machine shares with its containers have other types, such as `virtiofs`."""
 _MAX_NAME_BYTES = 184
 """File systems allow 255 bytes, and the nodes' folder adds `-nodes-` and an app name of up to 64."""
 _MAX_PATH_BYTES = 504
@@ -126,3 +129,17 @@ async def open_engine(url: str, *, clock: Clock, entropy: Entropy) -> SqliteEngi
             f"{config.path} cannot be used: {error.strerror or error}",
             hint="check that this user has write permission for the folder",
         ) from error
+
+
+async def open_local_engine(url: str, *, clock: Clock, entropy: Entropy) -> SqliteEngine:
+    """Like `open_engine`, but refuse a file on a network file system."""
+    path = SqliteConfig.from_url(url).path
+    kind = file_system_of(path)
+    if kind in _NETWORK_FILE_SYSTEMS:
+        raise InvalidConfiguration(
+            f"{path.absolute()} is on a network file system ({kind}), where SQLite can lose or corrupt "
+            "writes. Nothing was changed",
+            hint="set COTERIE_ENGINE to a file on a local disk, or to a server. To take existing data along, "
+            "first run `coterie data copy TARGET URL`",
+        )
+    return await open_engine(url, clock=clock, entropy=entropy)

@@ -19,7 +19,7 @@ CREATE TABLE coterie.meta (
   format int NOT NULL,
   routines int NOT NULL DEFAULT 0
 );
-INSERT INTO coterie.meta VALUES (true, 10, 8);
+INSERT INTO coterie.meta VALUES (true, 10, 9);
 
 
 -- Sessions: the recorded response of each batch of writes. See record_answer in routines/common.sql.

@@ -39,12 +39,14 @@ $body$;
 -- The last step of every batch, which makes it apply exactly once. Each batch has a number within its
 -- session, under which this records its response. If the response is lost and the batch is resent, it finds
 -- its number taken and rolls back with SQLSTATE CT001. The client then reads the recorded response.
+-- A session that was opened before a restore is rejected in the same way: see session.py.
 CREATE FUNCTION coterie.record_answer(
   p_session text, p_batch bigint, p_codes bigint[], p_numbers bigint[]
 ) RETURNS void LANGUAGE plpgsql AS $body$
 BEGIN
   INSERT INTO coterie.answers
-    SELECT id, p_batch, p_codes, p_numbers FROM coterie.sessions WHERE id = p_session FOR KEY SHARE
+    SELECT id, p_batch, p_codes, p_numbers FROM coterie.sessions
+    WHERE id = p_session AND split_part(id, '/', 2) IN ('', tableoid::text) FOR KEY SHARE
     ON CONFLICT DO NOTHING;
   IF NOT FOUND THEN
     RAISE EXCEPTION 'batch % of % was applied before', p_batch, p_session USING ERRCODE = 'CT001';
