@@ -78,6 +78,10 @@ class TopicDefinition[E]:
             bool(at) and isinstance(self.format, TypedFormat) and self.format._types.is_union
         )
         """Whether readers skip the events whose type the format does not list."""
+        self._listed_types: frozenset[str] = frozenset()
+        """The names of the types that readers do not skip, if they skip any."""
+        if self._skips_types:
+            self._listed_types = frozenset(cast("TypedFormat", self.format)._types.codecs)
         self._has_keys: bool = key is not None or bool(at)
         self._native = type(self.format) is MessagePack and not at
         has_any = any(isinstance(part, AnyType) for part in parts(self._codec.info))
@@ -147,16 +151,20 @@ class TopicDefinition[E]:
             return self.format._local or self.format
         return self.format
 
-    def _unlisted_type(self, record: Record) -> str:
-        """Return the name of a record's type if readers skip it, or else "". May raise `SchemaPending`."""
+    def _type_name(self, record: Record) -> str:
+        """Return the name of a record's type, or "" if readers never skip it. May raise `SchemaPending`."""
         if not self._skips_types or WITHOUT_REGISTRY in record.headers:
             return ""
         typed = cast("TypedFormat", self._format_of(record))
         try:
-            name = typed.type_of(record.value, dict(record.headers))
+            return typed.type_of(record.value, dict(record.headers))
         except InvalidArgument, InvalidConfiguration:  # Decoding fails too, and makes it a dead letter.
             return ""
-        return "" if name in typed._types.codecs else name
+
+    def _unlisted_type(self, record: Record) -> str:
+        """Return the name of a record's type if readers skip it, or else "". May raise `SchemaPending`."""
+        name = self._type_name(record)
+        return "" if name in self._listed_types else name
 
     async def _decoded(self, record: Record, *, is_plain: bool = False) -> E:
         """Like `_decode` or `_decode_plain`, but wait for the schema if the format has to look it up."""

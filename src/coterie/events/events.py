@@ -33,7 +33,7 @@ RESERVED = frozenset({JOURNAL, NUMBER, ONLY})
 PARTITION = "coterie-partition"
 """The header of a replayed dead letter that must return to the partition that has its journal."""
 OFFSET = "coterie-offset"
-"""The header with the original offset of an external topic's event that is replayed from the Store."""
+"""The header with the original offset of an event that is queued or journaled under a negative one."""
 BODY = "coterie-body"
 """The header with the digest of a value that is kept in the Store: see `storage/bodies.py`."""
 FED = "coterie-fed"
@@ -107,6 +107,11 @@ def journal_of(event: Stored) -> int:
 def offset_of(event: Stored) -> int:
     """Return the offset of an event in its partition, also if it is replayed from the Store."""
     return event.offset if event.offset >= 0 else int(header(event.record, OFFSET))
+
+
+def is_for_group(record: Record, group: str) -> bool:
+    """Return whether a group gets an event, which it does unless that was replayed for another one."""
+    return header(record, ONLY).partition("@")[0] in {"", group}
 
 
 def time_of(event: Stored) -> float:
@@ -197,13 +202,16 @@ def event_of[E](
     headers = [(unescaped(name), text) for name, text in shown]
     if hook.is_active:  # As in a dead letter.
         headers = [(name, hook.decode_text(text)) for name, text in headers]
+    offset = journal_of(stored)
+    if min(offset, stored.offset) < 0:
+        offset = int(header(record, OFFSET))
     event = Event(
         value=value,
         key=record.key,
-        id=id_ or default_id(topic, partition, stored.offset, stored),
+        id=id_ or default_id(topic, partition, offset_of(stored), stored),
         time=datetime.fromtimestamp(min(max(time_of(stored), 0), _LAST_TIME), UTC),
         partition=partition,
-        offset=journal_of(stored) if stored.offset >= 0 else offset_of(stored),
+        offset=offset,
         headers=dict(headers),
         raw_headers=tuple([(name, as_bytes(text)) for name, text in headers]),
     )

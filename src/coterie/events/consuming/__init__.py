@@ -12,6 +12,7 @@ Start with `delivery`, which is the path of one event. `consumer` puts these par
     parked           keeps the journal of a dead letter for its replay
     old_digests      recognizes what older journals have recorded about an event
     replays          brings the dead letters of an external topic back to their group
+    skips            notes where unlisted types were skipped, for the release that lists them
 
 `reading` is separate: it follows a topic without a group.
 """

@@ -34,7 +34,9 @@ from ..storage.positions import mark_before, replaced_from, start_of
 from ..topic import Subscription
 from .parked import PARKED, REPLAY, ParkedJournal
 from .progress import MAX_EVENTS, Cursor, GroupProgress, read_cursor
+from .reading import Position
 from .replays import Replays
+from .skips import SavedSkips, Skips, read_skips, shifted, still_valid, without_expired
 
 _log = logging.getLogger("coterie.topics")
 
@@ -156,6 +158,8 @@ class ProgressCheckpoint:
         self._subscription = subscription
         self._key = keys.cursor(subscription.name, owner.partition)
         self._saved: Cursor | None = None
+        self._skips_key = keys.skips(subscription.name, owner.partition)
+        self._saved_skips: bytes | None = None
         self._version = ABSENT
         """The version of the cursor's entry, as this node has last read or written it."""
         self._unconfirmed: bytes | None = None
@@ -188,7 +192,8 @@ class ProgressCheckpoint:
         if cursor.rewound is not None:
             await _truncate_journal(self.journal, self.owner, cursor.rewound)
         handled = await self._handled()
-        end = (await publisher.log.bounds(*where)).next
+        bounds = await publisher.log.bounds(*where)
+        end = bounds.next
         new = await replaced_from(publisher.log, *where, cursor.marks)
         begun = map(self._offset, self.journal.keys)
         last_seen = max(cursor.position - 1, *handled, *begun, -1)
@@ -202,7 +207,33 @@ class ProgressCheckpoint:
             await _truncate_journal(self.journal, self.owner, new)
             cursor = cursor.below(new)
             handled = await self._handled()
-        if entry is not None and (cursor.has_run or cursor.open) and cursor.committed < end:
+        if entry is not None:
+            self._count_deaths(cursor, end, first=first)
+        skips = await self._load_skips(publisher, cursor, bounds.first)
+        if publisher.external is None and not cursor.marks:
+            cursor = replace(cursor, marks=await mark_before(publisher.log, *where, cursor.position))
+        cursor = replace(
+            cursor, has_run=not held, rewound=None, topic_id=cursor.topic_id or publisher.topic_id
+        )
+        await self._write(cursor, None if skips is None else skips.saved(()))
+        progress = GroupProgress(
+            cursor,
+            subscription.group,
+            handled,
+            order=subscription._order,
+            orders_keyless=subscription.topic._orders_keyless,
+            held=held,
+            skips=skips,
+        )
+        progress.begun = self._classify_journals()
+        progress.begun_below = 1 + max(map(self._offset, self.journal.keys), default=-1)
+        await self._load_begun_replays(progress)
+        self.replays.may_have_new = publisher.external is not None
+        return progress, [offset for offset in cursor.open if offset not in handled]
+
+    def _count_deaths(self, cursor: Cursor, end: int, *, first: bool) -> None:
+        """Count the previous owner as dead if it has left events behind, and suspect these of the crashes."""
+        if (cursor.has_run or cursor.open) and cursor.committed < end:
             deaths, at = cursor.deaths
             if at != cursor.committed:
                 deaths = 0
@@ -211,25 +242,19 @@ class ProgressCheckpoint:
             self._deaths = (deaths, cursor.committed)
             if deaths >= SUSPECT:
                 self.suspects = range(min(end, cursor.position + MAX_EVENTS))
-        if publisher.external is None and not cursor.marks:
-            cursor = replace(cursor, marks=await mark_before(publisher.log, *where, cursor.position))
-        cursor = replace(
-            cursor, has_run=not held, rewound=None, topic_id=cursor.topic_id or publisher.topic_id
-        )
-        await self._write(cursor)
-        progress = GroupProgress(
-            cursor,
-            subscription.group,
-            handled,
-            order=subscription._order,
-            orders_keyless=subscription.topic._orders_keyless,
-            held=held,
-        )
-        progress.begun = self._classify_journals()
-        progress.begun_below = 1 + max(map(self._offset, self.journal.keys), default=-1)
-        await self._load_begun_replays(progress)
-        self.replays.may_have_new = publisher.external is not None
-        return progress, [offset for offset in cursor.open if offset not in handled]
+
+    async def _load_skips(self, publisher: Publisher, cursor: Cursor, first_offset: int) -> Skips | None:
+        """Return what the group has skipped before `cursor`, or None if the topic skips nothing."""
+        topic = self._subscription.topic
+        if not topic._skips_types:
+            return None
+        entry = await self._store.get(self._skips_key)
+        self._saved_skips = None if entry is None else entry.value
+        saved = SavedSkips() if entry is None else read_skips(entry.value)
+        end = cursor.position if cursor.rewound is None else min(cursor.position, cursor.rewound)
+        saved = still_valid(saved, publisher.topic_id, Position(end, cursor.number))
+        saved = without_expired(saved, topic._listed_types, first_offset)
+        return Skips(saved, topic._listed_types, cursor.position, cursor.committed)
 
     async def _follow_broker(self, publisher: Publisher, saved: Cursor | None) -> Cursor | None:
         """Return the cursor at which to continue, and log the reason if that is not the saved one."""
@@ -251,7 +276,7 @@ class ProgressCheckpoint:
     async def _load_begun_replays(self, progress: GroupProgress) -> None:
         """Queue the replays that have journal records, which the next save would otherwise delete."""
         offsets = {*map(self._offset, self.journal.keys), *self._replayed_by.values()}
-        for event in await self.replays.load(offset for offset in offsets if offset < 0):
+        for event in await self.replays.load(offset for offset in offsets if offset < shifted(0)):
             progress.add_replay(event)
 
     async def load_replays(self, progress: GroupProgress) -> None:
@@ -316,7 +341,7 @@ class ProgressCheckpoint:
     async def write(self, progress: GroupProgress) -> None:
         """Save the cursor without cleaning up the journal."""
         async with self._saving:
-            await self._write(progress.cursor())
+            await self._write(progress.cursor(), progress.saved_skips())
 
     async def save(self, progress: GroupProgress, *, last: bool = False) -> None:
         """Save the cursor, and delete the journal records that it makes redundant.
@@ -327,9 +352,10 @@ class ProgressCheckpoint:
             if last:
                 self._deaths = (0, 0)
             cursor = progress.cursor()
+            skips = progress.saved_skips()
             covered = self._covered(cursor, progress)
             await self.replays.delete(self.replays.loaded - progress.replaying)
-            await self._write(cursor)
+            await self._write(cursor, skips)
             parts = in_parts(self._store, Commit((), tuple(covered)), reserve=len(self.owner.checks))
             await asyncio.gather(*map(self.owner.commit, parts))
             self.journal.keys.difference_update(covered)
@@ -339,6 +365,8 @@ class ProgressCheckpoint:
 
     def _covered(self, cursor: Cursor, progress: GroupProgress) -> list[str]:
         still_open = {*cursor.open, *progress.replaying}
+        if progress.skips is not None:
+            still_open.update(map(shifted, progress.skips.waiting))
         begun_below = progress.begun_below
         # A record does not name the key of its event, so any in this range may belong to a parked one.
         first_parked = min((each.offset for each in cursor.parked.values()), default=begun_below)
@@ -351,14 +379,16 @@ class ProgressCheckpoint:
                 covered.append(key)
         return sorted(covered)
 
-    async def _write(self, cursor: Cursor) -> None:
+    async def _write(self, cursor: Cursor, skips: bytes | None) -> None:
         cursor = replace(cursor, deaths=self._deaths)
-        if cursor != self._saved or self._unconfirmed is not None:
-            await self._replace_entry(encode(cursor))
+        if cursor != self._saved or skips != self._saved_skips or self._unconfirmed is not None:
+            further = () if skips is None else (Put(self._skips_key, skips),)
+            await self._replace_entry(encode(cursor), *further)
             self._saved = cursor
+            self._saved_skips = skips
         self.on_saved(cursor.committed)
 
-    async def _replace_entry(self, value: bytes) -> None:
+    async def _replace_entry(self, value: bytes, *further: Put) -> None:
         """Overwrite the cursor. Raises `Conflict` if it is not the one that this node has last saved.
 
         A failover that has lost that cursor has also lost the commits of the handlers. The progress in memory
@@ -370,7 +400,7 @@ class ProgressCheckpoint:
             if entry is not None and entry.value == self._unconfirmed:
                 self._version = entry.version
         self._unconfirmed = value
-        commit = Commit((Put(self._key, value),), (), (Check(self._key, self._version),))
+        commit = Commit((Put(self._key, value), *further), (), (Check(self._key, self._version),))
         self._version = await self.owner.commit(commit)
         self._unconfirmed = None
 

@@ -126,7 +126,10 @@ class _Dispatcher:
     ) -> None:
         self._partition = checkpoint.owner.partition
         self.progress = progress
-        self.fetcher = Fetcher(publisher, self._partition, progress, handler, self._dispatch)
+        save = partial(checkpoint.write, progress)
+        self.fetcher = Fetcher(
+            publisher, self._partition, progress, handler, fetched=self._dispatch, save=save
+        )
         self.deliverer = Deliverer(runtime, handler, checkpoint, progress, self._dispatch)
         self._failures = FailureHandler(runtime, self.deliverer, self._dispatch)
         self._shared = self.deliverer.shared

@@ -3,18 +3,20 @@
 import asyncio
 import logging
 from bisect import bisect_left
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import NoReturn
 
-from coterie._core.ports.log import Segment
+from coterie._core.ports.log import Segment, Stored
 from coterie.errors import NotFound
 
+from ..external.queues import with_key
 from ..formats.base import when_ready
 from ..publishing.appending import size_of
 from ..publishing.publisher import Publisher
 from ..storage.positions import Mark, replaced_from
 from .handling import EventHandler
 from .progress import MAX_BYTES, GroupProgress
+from .skips import Skips, as_resumed
 
 _log = logging.getLogger("coterie.topics")
 
@@ -27,7 +29,10 @@ _PAUSE_S = 0.1
 
 
 class Fetcher:
-    """Adds the events of a partition to `progress`, and calls `fetched` after each read."""
+    """Adds the events of a partition to `progress`, and calls `fetched` after each read.
+
+    `save` stores the progress.
+    """
 
     def __init__(
         self,
@@ -35,13 +40,17 @@ class Fetcher:
         partition: int,
         progress: GroupProgress,
         handler: EventHandler,
+        *,
         fetched: Callable[[], None],
+        save: Callable[[], Awaitable[None]],
     ) -> None:
         self._log = publisher.log
         self._where = publisher.name, partition
         self._progress = progress
         self._handler = handler
+        self._topic = handler.subscription.topic
         self._fetched = fetched
+        self._save = save
         self._limit = _FIRST_READ
         self._publisher = publisher
         self._has_followed = False
@@ -62,16 +71,20 @@ class Fetcher:
 
     async def reload(self, offsets: Sequence[int]) -> None:
         """Reread the events that the partition's previous owner left unfinished. `offsets` are sorted."""
-        missing = set(offsets)
+        for event in await self._read_each(offsets):
+            self._progress.add(event)
+
+    async def _read_each(self, offsets: Sequence[int]) -> list[Stored]:
+        """Return the events at sorted offsets, and report those that retention has deleted."""
+        wanted = set(offsets)
+        events: list[Stored] = []
         index = 0
         while index < len(offsets):
             segment = await self._read(offsets[index])
-            for event in (await self._listed(segment)).records:
-                if event.offset in missing:
-                    self._progress.add(event)
-            missing.difference_update(each.offset for each in segment.records)
+            events += [each for each in segment.records if each.offset in wanted]
             index = bisect_left(offsets, segment.next_offset, index + 1)
-        self._report_lost(len(missing))
+        self._report_lost(len(wanted) - len(events))
+        return events
 
     async def follow(self) -> NoReturn:
         """Read new events, until cancelled."""
@@ -79,17 +92,17 @@ class Fetcher:
         if self._has_followed:  # After an outage, the engine may have lost its last events.
             await self._verify()
         self._has_followed = True
+        if progress.skips is not None:
+            await self._catch_up(progress.skips)
         while True:
-            while not self._has_room(1):
-                self._room.clear()
-                await self._room.wait()
+            await self._wait_for_room()
             offset = progress.position
             limit = self._limit
             began = self._time()
             segment = await self._read(offset)
             if self._time() >= self._safe_until:
                 segment = await self._check_gap(offset, segment)
-            self._advance(await self._listed(segment, are_new=True))
+            await self._advance(segment)
             if len(segment.records) < limit:
                 self._safe_until = began + _MIN_RETENTION_S
                 await self._log.wait(*self._where, progress.position)
@@ -97,24 +110,70 @@ class Fetcher:
                 self._safe_until = 0.0
                 await asyncio.sleep(0)  # An embedded engine reads without giving other tasks a turn.
 
-    async def _listed(self, segment: Segment, *, are_new: bool = False) -> Segment:
-        """Return a segment without the types of events that the topic skips. Count them if they `are_new`."""
-        topic = self._handler.subscription.topic
-        if not topic._skips_types:
-            return segment
-        names = [await when_ready(topic._unlisted_type, each.record) for each in segment.records]
-        listed = []
-        for event, unlisted in zip(segment.records, names, strict=True):
-            if not unlisted:
-                listed.append(event)
-            elif are_new:
-                self._handler.skipped(unlisted)
-        return Segment(tuple(listed), segment.next_offset)
+    async def _wait_for_room(self) -> None:
+        while not self._has_room(1):
+            self._room.clear()
+            await self._room.wait()
 
-    def _advance(self, segment: Segment) -> None:
-        self._progress.advance(segment)
+    async def _advance(self, segment: Segment) -> None:
+        names = await self._type_names(segment)
+        unlisted = {offset: name for offset, name in names.items() if name not in self._topic._listed_types}
+        for name in unlisted.values():
+            self._handler.skipped(name)
+        self._progress.advance(segment, unlisted)
         self._has_read.set()
         self._fetched()
+
+    async def _type_names(self, segment: Segment) -> dict[int, str]:
+        """Return the types of a segment's events by offset, if the topic skips any types."""
+        if not self._topic._skips_types:
+            return {}
+        names = {}
+        for event in segment.records:
+            name = await when_ready(self._topic._type_name, event.record)
+            if name:
+                names[event.offset] = name
+        return names
+
+    async def _without_skipped(self, segment: Segment) -> Segment:
+        """Return a segment that was read again, without the events that were skipped the first time."""
+        skips = self._progress.skips
+        if skips is None:
+            return segment
+        names = await self._type_names(segment)
+        skipped = {offset for offset, name in names.items() if skips.was_skipped(offset, name)}
+        return Segment(
+            tuple(each for each in segment.records if each.offset not in skipped), segment.next_offset
+        )
+
+    async def _catch_up(self, skips: Skips) -> None:
+        """Queue the events that an earlier release has skipped, and whose types this one lists."""
+        while True:
+            await self._queue_taken(skips)
+            offset = skips.next_owed()
+            if offset is None:
+                return
+            await self._wait_for_room()
+            segment = await self._check_gap(offset, await self._read(offset))
+            skips.take(offset, segment, await self._type_names(segment), self._handler.subscription.group)
+            self._fetched()
+            await asyncio.sleep(0)
+
+    async def _queue_taken(self, skips: Skips) -> None:
+        if not skips.waiting:
+            return
+        await self._save()  # First, or the next owner would take the journal of these events for garbage.
+        events = [await self._with_key(each) for each in await self._read_each(skips.waiting)]
+        skips.waiting.clear()
+        for event in events:
+            self._progress.add_replay(as_resumed(event))
+        self._fetched()
+
+    async def _with_key(self, event: Stored) -> Stored:
+        """Give a skipped message of a queue the key that its inbox could not compute."""
+        if self._publisher.external is not None:
+            return event
+        return Stored(event.offset, await with_key(self._topic, event.record), event.time)
 
     async def keep_verifying(self) -> NoReturn:
         """Check periodically whether the partition was recreated or restored, and raise `NotFound` if so.
@@ -164,7 +223,7 @@ class Fetcher:
             else:
                 segment = await self._read(offset)
                 segment = await self._check_gap(offset, segment)
-                self._progress.resume(offset, await self._listed(segment))
+                self._progress.resume(offset, await self._without_skipped(segment))
                 self._fetched()
                 await asyncio.sleep(0)
 

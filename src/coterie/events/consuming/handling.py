@@ -113,7 +113,7 @@ class EventHandler:
         self.count("skipped")
         if event_type not in self._logged_types and len(self._logged_types) < _MAX_LOGGED_TYPES:
             self._logged_types.add(event_type)
-            text = "%s skips events of the type %.200r, which its format does not list"
+            text = "%s skips events of the type %.200r until a release lists it in the topic's format"
             _log.warning(text, self.subscription.name, event_type)
 
     def call(self, partition: int, execution: EventExecution, attempt: int) -> Awaitable[None]:

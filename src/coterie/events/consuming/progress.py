@@ -9,7 +9,7 @@ has.
 
 A handler's journal is valid only for the same input, so an `EventBatch` stays together after an effect.
 
-An event with a negative offset is not in the Log, and not in the cursor: see `replays`.
+An event with a negative offset is not in the cursor: see `replays` and `skips`.
 """
 
 from collections import Counter, deque
@@ -25,9 +25,11 @@ from coterie._core.effects.stalls import Stall
 from coterie._core.effects.supervisor import Again
 from coterie._core.ports.log import Segment, Stored
 
-from ..events import ONLY, header, journal_of, number_of
+from ..events import is_for_group, journal_of, number_of
 from ..publishing.appending import size_of
 from ..storage.positions import Mark
+from .reading import Position
+from .skips import Skips
 
 Order = Literal["none", "key", "partition"]
 """The scope within which a consumer handles events in order: none, each key, or the whole partition."""
@@ -173,7 +175,10 @@ class GroupProgress:
         order: Order = "key",
         orders_keyless: bool = False,
         held: Set[str] = frozenset(),
+        skips: Skips | None = None,
     ) -> None:
+        self.skips: Skips | None = skips
+        """None unless the topic skips types of events."""
         self.ready: deque[KeyQueue] = deque()
         """The per-key queues whose next event can be handled. A worker that takes one must `release` it."""
         self.stuck: dict[str | int, KeyQueue] = {}
@@ -191,7 +196,7 @@ class GroupProgress:
         """The fingerprint of a record that was present at the last check for a replaced partition."""
         self.topic_id: str | None = cursor.topic_id
         self.replaying: set[int] = set()
-        """The negative offsets of the events from `replays` that are not done."""
+        """The negative offsets of the events from `replays` and `skips` that are not done."""
         self._loaded = cursor
         self._last: Stored | None = None
         self._bytes = 0
@@ -200,7 +205,7 @@ class GroupProgress:
         """The keys that must wait, because their earlier events in the parent partition are not done."""
         self._queues: dict[str | int, KeyQueue] = {key: KeyQueue(key, []) for key in sorted(held)}
         self.stuck.update(self._queues)
-        self._groups = {"", group}
+        self._group = group
         self._handled = set(handled)
         batches = [EventBatch(offsets, Counter(), is_saved=True) for offsets in cursor.batches]
         self._batch_of: dict[int, EventBatch] = {}
@@ -244,6 +249,10 @@ class GroupProgress:
             stall=self.stall,
         )
 
+    def saved_skips(self) -> bytes | None:
+        """Return a snapshot of `skips`, which must be saved together with that of `cursor`."""
+        return None if self.skips is None else self.skips.saved(self.replaying)
+
     @property
     def stall(self) -> Stall | None:
         """The oldest stall of an event."""
@@ -265,25 +274,44 @@ class GroupProgress:
 
     # Events come in.
 
-    def advance(self, segment: Segment) -> None:
-        """Queue newly read events, and advance the read position past them."""
+    def advance(self, segment: Segment, unlisted: Mapping[int, str] = frozendict()) -> None:
+        """Queue newly read events, and advance the read position past them.
+
+        `unlisted` has the types of the events to skip, by offset.
+        """
         parked = self.parked
         for event in segment.records:
             record = event.record
+            number = self._number
             if record.headers:
-                wanted, self._number = self._filter(event, self._number)
+                wanted, self._number = self._filter(event, number)
                 if not wanted:
                     continue
+            if event.offset in unlisted and self._skip(
+                unlisted[event.offset], Position(event.offset, number)
+            ):
+                continue
             if parked and record.key in parked:
                 rest = parked[record.key]
                 parked[record.key] = ParkedKey(rest.offset, rest.count + 1, rest.number)
             else:
                 self.add(event)
         self.position = max(self.position, segment.next_offset)
+        if self.skips is not None:
+            self.skips.advance(self.position)
         if segment.records and not self.topic_id:
             self._last = segment.records[-1]
             if not self.verified:
                 self.verified = (Mark.of(self._last),)
+
+    def _skip(self, name: str, position: Position) -> bool:
+        """Skip an event, and return True. If it has a journal, that would be lost, so return False."""
+        assert self.skips is not None  # noqa: S101 - only then is any type unlisted
+        if position.offset in self._handled or position.offset in self.begun:
+            self.skips.spare(position.offset)
+            return False
+        self.skips.skip(name, position)
+        return True
 
     def _filter(self, event: Stored, last: int) -> tuple[bool, int]:
         """Filter out duplicates, and events that were replayed for another group.
@@ -292,7 +320,7 @@ class GroupProgress:
         """
         number = number_of(event.record)
         is_duplicate = 0 < number <= last
-        wanted = not is_duplicate and header(event.record, ONLY).partition("@")[0] in self._groups
+        wanted = not is_duplicate and is_for_group(event.record, self._group)
         return wanted, max(number, last)
 
     def add(self, event: Stored) -> None:
@@ -327,7 +355,7 @@ class GroupProgress:
             queue.alone = batch.queues[queue]
 
     def add_replay(self, event: Stored) -> None:
-        """Queue an event from `replays`, unless it was handled. It joins no batch and no group commit."""
+        """Queue an event with a negative offset, unless it was handled. It joins no batch or group commit."""
         if event.offset not in self._handled:
             self.replaying.add(event.offset)
             self.begun.add(event.offset)

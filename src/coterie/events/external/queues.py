@@ -202,20 +202,23 @@ class Inbox:
 
     async def _event(self, record: Record) -> Record:
         """Return a message as an event. If it has no key, the topic computes one."""
-        key = record.key
-        if (
-            not key
-            and self._topic.key is not None
-            and not await when_ready(self._topic._unlisted_type, record)
-        ):
-            try:
-                key = as_text(self._topic.key(await self._topic._decoded(record)).encode())[:_MAX_KEY]
-            except OUTAGES:
-                raise
-            except Exception as error:  # noqa: BLE001 - a bad message must not block the queue
-                _log.warning("%r cannot compute the key of a message: %r", self._topic, error)
+        key = (await with_key(self._topic, record)).key
         event = Record(record.value, key, tuple((escaped(name), text) for name, text in record.headers))
         return await self._bodies.keep(event) if len(encode(event)) > _MAX_MESSAGE_BYTES else event
+
+
+async def with_key(topic: BaseTopic[Any], record: Record) -> Record:
+    """Return a message with a key. If it has none, the topic computes one, unless it skips its type."""
+    if record.key or topic.key is None or await when_ready(topic._unlisted_type, record):
+        return record
+    try:
+        key = as_text(topic.key(await topic._decoded(record)).encode())[:_MAX_KEY]
+    except OUTAGES:
+        raise
+    except Exception as error:  # noqa: BLE001 - a bad message must not block the queue
+        _log.warning("%r cannot compute the key of a message: %r", topic, error)
+        return record
+    return Record(record.value, key, record.headers)
 
 
 def _digest(message: QueueMessage) -> bytes:

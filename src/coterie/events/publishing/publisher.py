@@ -42,6 +42,7 @@ from coterie.errors import (
 
 from ..consuming.progress import Cursor, read_cursor
 from ..consuming.reading import Tail
+from ..consuming.skips import read_skips
 from ..definition import TopicDefinition
 from ..events import PARTITION, with_header
 from ..external.log import ExternalLog
@@ -432,6 +433,10 @@ class Publisher:
         if self.external is not None:
             async for replays in pages(self._store, self._keys.replays(unit, partition)):
                 lag += len(replays)
+        if self._topic._skips_types:
+            skips = await self._store.get(self._keys.skips(unit, partition))
+            if skips is not None:
+                lag += read_skips(skips.value).lag(self._topic._listed_types)
         return GroupBacklog(cursor, bounds, lag)
 
     async def follow_broker(

@@ -164,6 +164,8 @@ class DeadLetters:
         if publisher.external is not None and letter.group != RELAY:
             headers += ((ID, id_), (OFFSET, str(letter.offset)))
             return await self._replay_from_store(letter, Record(record.value, record.key, headers))
+        if letter.journal.startswith("-"):  # The event was skipped at first: see `consuming/skips.py`.
+            headers += ((OFFSET, str(letter.offset)),)
         where = letter.partition if letter.journal else None
         put, partition = await publisher.stage(
             without_body(Record(record.value, record.key, headers)), id_=id_, partition=where

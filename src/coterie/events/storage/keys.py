@@ -3,6 +3,7 @@
 group/...                               see `partitions/keys.py`; a unit is `<group>/<topic>`
 cursor/<group>/<topic>/<partition>      the progress of a consumer group
 done/<group>/<topic>/<partition>/...    the journal of handler commits that the cursor does not cover yet
+skipped/<group>/<topic>/<partition>     where a group has skipped types of events that its topic did not list
 layout/<topic>                          the number of partitions, and whether the topic uses its outbox
 split/<topic>/<partition>               the parent's end offset when this partition was split from it
 out/<topic>/<partition>/<time>/<id>     the outbox: committed events that are not in the Log yet
@@ -52,6 +53,10 @@ class TopicKeys(GroupKeys):
     def done(self, unit: str, partition: int) -> str:
         """Return the key prefix of the journal that records a group's handled events in a partition."""
         return f"{self.journals}{unit}/{partition:04}/"
+
+    def skips(self, unit: str, partition: int) -> str:
+        """Return the key that says which events a group has skipped in a partition."""
+        return f"{self.all}skipped/{unit}/{partition:04}"
 
     def replays(self, unit: str, partition: int) -> str:
         """Return the key prefix of the replayed dead letters that wait for a group in a partition."""

@@ -134,3 +134,4 @@ def test_the_review_warns_that_old_nodes_skip_an_added_type() -> None:
     new, _, _ = declare(Placed | Cancelled, BOTH)
     [change] = SUPPORT.changes(old, new)
     assert "old nodes skip the added type 'order.cancelled'" in change.reason
+    assert change.verdict == "compatible"

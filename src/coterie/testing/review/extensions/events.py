@@ -80,9 +80,13 @@ def _event_types(what: str, old: Topic[Any], new: Topic[Any]) -> Iterator[Declar
     for name in sorted(before.keys() & after.keys()):
         yield from changes_of_type(what, before[name].info, after[name].info, further)
     for name in sorted(after.keys() - before.keys()):
-        fate = "skip" if old._skips_types else "cannot decode"
-        reason = f"old nodes {fate} the added type {name!r}: finish this release before anybody publishes it"
-        yield DeclarationChange(Compatibility.TWO_STEPS, what, reason)
+        if old._skips_types:
+            reason = f"old nodes skip the added type {name!r}: groups get those events late, from new nodes"
+            yield DeclarationChange(Compatibility.COMPATIBLE, what, reason)
+        else:
+            advice = "finish this release before anybody publishes it"
+            reason = f"old nodes cannot decode the added type {name!r}: {advice}"
+            yield DeclarationChange(Compatibility.TWO_STEPS, what, reason)
     for name in sorted(before.keys() - after.keys()):
         if new._skips_types:
             yield DeclarationChange(Compatibility.COMPATIBLE, what, f"new nodes skip the type {name!r}")
