@@ -46,6 +46,14 @@ def run(engine: str, command: str, *options: str) -> Ran:
     return coterie(command, BOOKSHOP.name, "--engine", engine, *options, cwd=BOOKSHOP.parent)
 
 
+def migrate_sample(release: str, engine: str) -> None:
+    """Migrate a sample. If it has recorded where it was written, confirm the restore as an operator would."""
+    restore(release, engine)
+    assert run(engine, "migrate").returncode == 0
+    if release not in {"0.3", "0.4", "0.5"}:
+        assert coterie("data", "reset-engine", BOOKSHOP, "--engine", engine, "--yes").returncode == 0
+
+
 def start_migrating(engine: str) -> subprocess.Popen[str]:
     command = [sys.executable, "-m", "coterie", "migrate", str(BOOKSHOP), "--engine", engine, "--json"]
     return subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
@@ -79,8 +87,7 @@ def empty(request: pytest.FixtureRequest, tmp_path: Path) -> str:
 
 @pytest.mark.parametrize("release", RELEASES)
 def test_the_stored_sample_of_a_release_opens_whole(release: str, engine_url: str) -> None:
-    restore(release, engine_url)
-    assert run(engine_url, "migrate").returncode == 0
+    migrate_sample(release, engine_url)
     assert run(engine_url, "migrate", "--check").returncode == 0
     finish(engine_url)
 
@@ -88,8 +95,7 @@ def test_the_stored_sample_of_a_release_opens_whole(release: str, engine_url: st
 @needs_postgres
 @pytest.mark.parametrize("release", RELEASES)
 def test_children_are_left_out_whichever_release_wrote_them(release: str, postgres_url: str) -> None:
-    restore(release, postgres_url)
-    assert run(postgres_url, "migrate").returncode == 0
+    migrate_sample(release, postgres_url)
 
     def tasks(*options: str) -> set[str]:
         return {each["task"] for each in run(postgres_url, "runs", "--json", *options).json["runs"]}
