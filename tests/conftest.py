@@ -42,6 +42,9 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
 # uvloop forks to start a program. If an earlier test has used gRPC, its fork handlers can abort the child.
 os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
 
+# Many tests run the same program, each in a temporary folder. They must not find one another's engines.
+os.environ["COTERIE_DATA"] = ".coterie"
+
 # Tests start hundreds of interpreters; without cached byte code each would compile everything anew.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False

@@ -1,10 +1,13 @@
 """Processes that start in different folders use the same engine, or are refused."""
 
+import asyncio
 import importlib
+import shutil
 import sqlite3
 import subprocess
 import sys
 from collections.abc import Iterator
+from contextvars import Context
 from pathlib import Path
 from typing import Any
 
@@ -24,6 +27,7 @@ def shop(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.Mon
     file.write_text(PROGRAM)
     (tmp_path / "cron").mkdir()
     monkeypatch.chdir(tmp_path / "cron")
+    monkeypatch.delenv("COTERIE_DATA")
     monkeypatch.setenv("HOME", str(tmp_path / "home"))
     monkeypatch.syspath_prepend(tmp_path / request.param.partition("/homely")[0])
     yield importlib.import_module("homely")
@@ -49,22 +53,33 @@ async def test_another_folder_finds_the_database_beside_the_program(shop: Any) -
     assert not Path(".coterie").exists()
 
 
-async def test_the_first_process_creates_the_database_beside_the_program(
+async def test_all_folders_share_the_database_that_the_first_process_has_created(
     shop: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    await put(shop, 1)
-    assert not any(Path().iterdir())
-    monkeypatch.chdir("../srv")
-    assert Path(".coterie/shop.db").exists()
-    assert await get(shop) == 1
+    Path("../home").mkdir()
+    async with shop.app.connect():
+        await shop.stock.put("tea", 1)
+        assert not Path(".coterie/shop.db").is_symlink()  # The current folder may be a container's volume.
+        for amount, folder in enumerate(["../home", "../srv"], 2):
+            monkeypatch.chdir(folder)
+            await asyncio.create_task(put(shop, amount), context=Context())
+            assert await shop.stock.get("tea") == amount
+    assert not any(Path("../home").iterdir())
 
 
 @once
-async def test_a_volume_in_the_current_folder_gets_the_database_and_keeps_it(shop: Any) -> None:
-    Path(".coterie").mkdir()
+@pytest.mark.parametrize("folder", ["../home", "../srv"])
+async def test_a_program_forgets_the_database_of_a_folder_that_is_gone(
+    shop: Any, folder: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     await put(shop, 1)
-    assert await get(shop) == 1
-    assert not Path("../srv/.coterie").exists()
+    Path("../home").mkdir()
+    monkeypatch.chdir(folder)
+    shutil.rmtree("../cron")
+    assert await get(shop) is None
+    await put(shop, 2)
+    monkeypatch.chdir("..")
+    assert await get(shop) == 2
 
 
 @once
@@ -81,7 +96,7 @@ async def test_the_paths_in_the_settings_of_a_program_begin_in_its_folder(shop: 
 async def test_an_engine_in_each_folder_is_refused_until_one_is_chosen(
     shop: Any, has_settings: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    await put(shop, 1, config=NodeConfig(data=".coterie"))
+    await put(shop, 1, config=NodeConfig(data="../cron/.coterie"))
     if has_settings:
         Path("../srv/coterie.toml").write_text('engine = "memory:"')
     else:
@@ -136,6 +151,6 @@ async def test_data_at_the_literal_path_is_not_left_behind(
 
 @once
 async def test_git_ignores_the_default_data_folder(shop: Any) -> None:
-    await put(shop, 1, config=NodeConfig(data=".coterie"))
+    await put(shop, 1)
     subprocess.run(["git", "init", "--quiet"], check=True)
     assert subprocess.check_output(["git", "status", "--porcelain"]) == b""

@@ -1,19 +1,21 @@
 """Chooses the folder whose `coterie.toml` and `.coterie` a process uses.
 
 A cron job or a service starts in some other folder than the nodes do. If it created an engine there, no node
-would ever see its tasks.
+would ever see its tasks. So the program's folder has the engine, or a link to it.
 """
 
 import os
+import stat
 import sys
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from types import ModuleType
 
 from ..kernel.declarations import Declarations
-from ..kernel.settings.config import CONFIG_FILE
+from ..kernel.settings.config import CONFIG_FILE, OPTIONS, NodeConfig
 from ..system.imports import is_own_module, names_of
-from ..system.paths import DATA_FOLDER
+from ..system.paths import DATA_FOLDER, make_folder
 from ..tasks.workflow import declared_workflows
 
 
@@ -31,18 +33,37 @@ def home_of_program(app: Declarations) -> Path | None:
     return None
 
 
-def folder_for_new_data(app: Declarations) -> Path | None:
-    """Return the folder of a program that has no data yet, or None if the current folder should get the data.
+def link_from_program(app: Declarations, config: NodeConfig) -> None:
+    """If the engine is the default file of the current folder, put a link to it into the program's folder.
 
-    It should if somebody has prepared a `.coterie` there, such as a container's volume.
+    Processes that start in other folders then find it. Call this just before the engine is opened.
     """
-    if Path(DATA_FOLDER).is_dir() and not any(Path(DATA_FOLDER).glob("*.db")):
-        return None
+    if (
+        config.engine
+        or config.store
+        or config.data != DATA_FOLDER
+        or OPTIONS["data"].environment in os.environ
+    ):
+        return
+    database = database_in(Path(), app.name)
+    _remove_dead_link(database)
     roots = list(_import_roots(app))
     if not roots or Path.cwd() in roots:
-        return None
+        return
     folder = roots[0].parent if roots[0].name == "src" else roots[0]
-    return folder if os.access(folder, os.W_OK) else None
+    link = database_in(folder, app.name)
+    with suppress(OSError):  # The link exists, or the folder is read-only.
+        if folder.stat().st_mode & stat.S_IWUSR:  # Nothing else would stop root.
+            _remove_dead_link(link)
+            make_folder(database.parent)
+            make_folder(link.parent)
+            link.symlink_to(database)
+
+
+def _remove_dead_link(path: Path) -> None:
+    """Remove a link into a folder that is gone, such as a temporary one."""
+    if path.is_symlink() and not path.resolve().parent.exists():
+        path.unlink(missing_ok=True)
 
 
 def _import_roots(app: Declarations) -> Iterator[Path]:

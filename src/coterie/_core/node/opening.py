@@ -25,6 +25,7 @@ from .blocks import blocks_of_process
 from .default_engine import require_engine
 from .engines import check_guarantees, open_checked_engines
 from .extensions import Extensible, Network, OpenedEngines, OpenEngines
+from .home import link_from_program
 from .settings import configured
 from .successor import refusing_once_moved
 
@@ -61,6 +62,7 @@ async def open_runtime(
     config = configured(app, config)
     if ports is None:
         require_engine(app, config)
+        link_from_program(app, config)
     may_be_moved = ports is None and not node
     async with AsyncExitStack() as stack:
         with app.state(CommandLine).rewriting_hints():

@@ -34,7 +34,7 @@ from ..system.paths import meant_path
 from .cells import refuse_forgotten_cell
 from .default_engine import with_default_engine
 from .extensions import Extensible, Extension
-from .home import database_in, folder_for_new_data, home_of_program
+from .home import database_in, home_of_program
 
 _log = logging.getLogger("coterie")
 
@@ -108,16 +108,13 @@ def resolve(
     if app is None or directory is not None or names_data or Path(CONFIG_FILE).exists():
         return read(directory or Path())
     home = home_of_program(app)
-    has_database = database_in(Path(), app.name).exists()
-    if home is not None and not has_database:
+    if home is None:
+        return read(Path())
+    if not database_in(Path(), app.name).exists():
         return read(home, is_elsewhere=True)
     config, settings = read(Path())
-    elsewhere = home if has_database else folder_for_new_data(app)
-    if elsewhere is None or config.store or configured(app, config).engine:
-        return config, settings
-    if not has_database:
-        return read(elsewhere, is_elsewhere=True)
-    _refuse_two_engines(app, read(elsewhere, is_elsewhere=True)[0], elsewhere)
+    if not (config.store or configured(app, config).engine):
+        _refuse_two_engines(app, read(home, is_elsewhere=True)[0], home)
     return config, settings
 
 
