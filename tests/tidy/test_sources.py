@@ -25,6 +25,7 @@ MAX_FUNCTION_LINES = 65
 MAY_ASK_THE_MACHINE = ("_core/system/", "_core/engines/", "engines/", "_ops/cli/", "testing/")
 MAY_ASK_THE_MACHINE += ("_core/telemetry/log_output.py",)  # Its thread serves the process, and no node.
 MAY_ASK_THE_MACHINE += ("_core/concurrency/synchronous/presence.py",)  # For a deadline outside any node.
+MAY_ASK_THE_MACHINE += ("_core/concurrency/native.py",)  # An event loop has a clock of its own.
 EXTRAS = ["aiormq", "asyncpg", "cassandra", "confluent_kafka", "grpc", "redis", "sqlite3"]
 EXTRAS += ["aiohttp", "click", "cryptography", "httpx", "opentelemetry", "pydantic", "rich", "uvloop"]
 EXTRAS += [

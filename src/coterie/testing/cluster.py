@@ -51,7 +51,7 @@ from . import sync_types
 from .extensions import check_distinct, gateways_for, settings_for
 from .memory.network import MemoryNetwork
 from .open_runs import describe_open_runs, skip_backoffs
-from .skipping import SkippingClock, next_work_at, wake_workers
+from .skipping import SkippingClock, next_work_at, unfrozen_loop, wake_workers
 
 _EDGE_TOKEN = "the-edges-of-a-test-cluster"  # noqa: S105
 _POLL_S = 0.005
@@ -204,6 +204,7 @@ class Cluster:
         return self
 
     async def _open(self) -> None:
+        self._resources.enter_context(unfrozen_loop())
         self.app._presence.tested.append(self._call)
         self._resources.callback(self.app._presence.tested.remove, self._call)
         try:

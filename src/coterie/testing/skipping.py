@@ -3,8 +3,8 @@
 import asyncio
 import math
 from collections import Counter
-from collections.abc import Iterable
-from contextlib import aclosing
+from collections.abc import Generator, Iterable
+from contextlib import aclosing, contextmanager
 from typing import NamedTuple
 
 from coterie._core.concurrency.background import wait_at_most
@@ -36,6 +36,11 @@ class _Alarm(NamedTuple):
     woken: asyncio.Event
 
 
+class _Reading(NamedTuple):
+    wall: float
+    monotonic: float
+
+
 class SkippingClock(SystemClock):
     """A clock whose `time` a test can move forward. It knows who is waiting for a later time."""
 
@@ -48,9 +53,15 @@ class SkippingClock(SystemClock):
         self._alarms: dict[_Task, _Alarm] = {}
         self._away_since: dict[_Task, float] = {}
         """The loops that have been woken, and are doing their work."""
+        self._last_change = _Reading(math.nan, 0.0)
 
     def time(self) -> float:
-        return super().time() + self.skipped_s
+        """Return the time. If a test has frozen it, count on from there, or no timer would ever be due."""
+        reading = _Reading(super().time(), self.monotonic())
+        last = self._last_change
+        if reading.wall != last.wall:
+            last = self._last_change = reading
+        return last.wall + (reading.monotonic - last.monotonic) + self.skipped_s
 
     async def sleep(self, seconds: float) -> None:
         here = CURRENT.get(None)
@@ -98,6 +109,25 @@ class SkippingClock(SystemClock):
             return -math.inf
         alarms = (alarm.due_at for loop, alarm in self._alarms.items() if self.stops[loop] < MAX_STOPS)
         return min([math.inf, *alarms, *(sleeper.until for sleeper in self._sleepers.values())])
+
+
+@contextmanager
+def unfrozen_loop() -> Generator[None]:
+    """Let the timers of the running loop fire even if the test freezes `time.monotonic`, as freezegun does.
+
+    Only asyncio's own loop reads that function. Any other loop keeps its clock.
+    """
+    loop = asyncio.get_running_loop()
+    if type(loop) is not asyncio.SelectorEventLoop or "time" in vars(loop):
+        yield
+        return
+    steady = SystemClock().monotonic
+    offset_s = loop.time() - steady()  # Timers that exist stay valid.
+    vars(loop)["time"] = lambda: steady() + offset_s
+    try:
+        yield
+    finally:
+        del vars(loop)["time"]
 
 
 def wake_workers(nodes: Iterable[Runtime]) -> None:

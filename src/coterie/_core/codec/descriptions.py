@@ -13,6 +13,7 @@ from msgspec import Meta, inspect
 lazy from pydantic import AliasPath, BaseModel
 
 from .annotations import unaliased, with_types
+from .foreign import unfrozen
 
 TYPE_KEY = "$type"
 """The key that names the class of an object in a union of dataclasses or models."""
@@ -91,7 +92,7 @@ def _decodable(tp: Any) -> Any:
                 return Choice("Choice", (), {"__value__": plain, "objects": names, "others": rest})
         origin = Union
     if origin is None:
-        return tp
+        return unfrozen(tp) or tp
     inner = tuple(map(_decodable, given))
     if inner == given:
         return tp
@@ -111,9 +112,17 @@ def _class_of(tp: Any) -> Any:
     return get_origin(tp) or tp
 
 
-def _with_choices(info: inspect.Type) -> inspect.Type:
-    """Replace the description of each `Choice` in `info` by a `ChoiceType` that lists its members."""
+_DATES: dict[str, type[inspect.Type]] = {"date": inspect.DateType, "datetime": inspect.DateTimeType}
+
+
+def _corrected(info: inspect.Type) -> inspect.Type:
+    """Replace the description of each `Choice` in `info` by a `ChoiceType` that lists its members.
+
+    Also describe dates as such, which msgspec does not recognize under freezegun.
+    """
     choice = getattr(info, "cls", None)
+    if kind := _kind_of_date(choice):
+        return kind()
     if isinstance(choice, Choice):
         members = [type_info(each) for each in choice.objects.values()]
         if choice.others is not None:
@@ -123,15 +132,24 @@ def _with_choices(info: inspect.Type) -> inspect.Type:
     for part in list(parts(info)):
         for name in set(part.__struct_fields__) - _NO_TYPES:
             held = getattr(part, name)
-            if isinstance(held, tuple) and any(map(_is_choice, held)):
-                setattr(part, name, tuple(map(_with_choices, held)))
-            elif _is_choice(held):
-                setattr(part, name, _with_choices(held))
+            if isinstance(held, tuple) and any(map(_needs_correction, held)):
+                setattr(part, name, tuple(map(_corrected, held)))
+            elif _needs_correction(held):
+                setattr(part, name, _corrected(held))
     return info
 
 
-def _is_choice(info: object) -> bool:
-    return isinstance(info, inspect.CustomType) and isinstance(info.cls, Choice)
+def _needs_correction(info: object) -> bool:
+    if not isinstance(info, inspect.CustomType):
+        return False
+    return isinstance(info.cls, Choice) or _kind_of_date(info.cls) is not None
+
+
+def _kind_of_date(cls: object) -> type[inspect.Type] | None:
+    standard = unfrozen(cls) or cls
+    if not isinstance(standard, type) or standard.__module__ != "datetime":
+        return None
+    return _DATES.get(standard.__name__)
 
 
 def portable_type(tp: object) -> Any:
@@ -253,7 +271,7 @@ def type_info(tp: Any) -> inspect.Type:
             if isinstance(cls, type):
                 pending += _field_types(cls)
     try:
-        return _with_choices(inspect.type_info(tp))
+        return _corrected(inspect.type_info(tp))
     except RecursionError:
         raise TypeError("a type alias must not be recursive; use a dataclass instead") from None
 

@@ -1,4 +1,4 @@
-"""Classes that msgspec does not know: paths and numpy's scalars, which we send, and ORM objects.
+"""Classes that msgspec does not know: paths, numpy's scalars, freezegun's times, and ORM objects.
 
 No library is imported here. An application that has such a value has already imported its library.
 """
@@ -14,12 +14,25 @@ _NUMPY_KINDS: dict[str, type] = {"b": bool, "i": int, "u": int, "f": float, "S":
 _DJANGO_BASES = {"django.db.models.base.Model", "django.db.models.query.QuerySet"}
 
 
+def unfrozen(cls: object) -> type | None:
+    """Return `date` or `datetime` for the subclass that freezegun puts in its place, or else None.
+
+    It also replaces those names in this package, so they cannot be imported here.
+    """
+    if not isinstance(cls, type) or cls.__module__ != "freezegun.api":
+        return None
+    base = cls.__bases__[0]
+    return base if base.__module__ == "datetime" else None
+
+
 def scalar_type(cls: object) -> type | None:
-    """Return the standard type as which a path or a numpy scalar is sent. None for any other class."""
+    """Return the standard type as which a path, a numpy scalar or a frozen time is sent, or else None."""
     if not isinstance(cls, type):
         return None
     if issubclass(cls, PurePath):
         return str
+    if standard := unfrozen(cls):
+        return standard
     numpy = sys.modules.get("numpy")
     # A `longdouble` would lose digits.
     if numpy is None or not issubclass(cls, numpy.generic) or cls is numpy.longdouble:
@@ -31,6 +44,9 @@ def scalar_type(cls: object) -> type | None:
 
 def to_scalar(value: Any) -> object:
     """Return the standard value for an instance of a class that has a `scalar_type`."""
+    if standard := unfrozen(type(value)):
+        _, state = value.__reduce_ex__(4)  # As for pickle, which keeps the zone and the fold.
+        return standard(*state)
     return str(value) if isinstance(value, PurePath) else value.item()
 
 

@@ -10,11 +10,14 @@ import asyncio
 import selectors
 import sys
 import threading
+import time
 from collections.abc import Callable
 from contextvars import Context
 from typing import cast
 
 _POLL_S = 0.005
+_STEADY = getattr(time, "CLOCK_UPTIME_RAW", time.CLOCK_MONOTONIC)
+"""The clock behind `time.monotonic`."""
 
 
 def is_under_gevent() -> bool:
@@ -55,8 +58,19 @@ def start_thread(function: Callable[[], object], name: str) -> Callable[[], obje
     return join
 
 
+class _SteadyLoop(asyncio.SelectorEventLoop):
+    """A loop whose timers fire even while a test has frozen `time.monotonic`, as freezegun does."""
+
+    def time(self) -> float:
+        return time.clock_gettime(_STEADY)
+
+
 def new_loop(usual: Callable[[], asyncio.AbstractEventLoop]) -> asyncio.AbstractEventLoop:
     """Return an event loop that another thread can run."""
     if is_under_gevent():
-        return asyncio.SelectorEventLoop(selectors.SelectSelector())
-    return usual()
+        return _SteadyLoop(selectors.SelectSelector())
+    loop = usual()
+    if type(loop) is not asyncio.SelectorEventLoop:  # Such as the simulator's, which has its own clock.
+        return loop
+    loop.close()
+    return _SteadyLoop()

@@ -12,6 +12,7 @@ import msgspec
 
 from ..codec import UNENCODABLE, Codec, codec_for
 from ..codec.annotations import type_of
+from ..codec.foreign import unfrozen
 from ..errors import InvalidArgument
 from ..ports.store import Commit
 from .execution import Execution
@@ -22,7 +23,7 @@ from .steps import OUTLIVED, RecordedStep, current_scope, keep_reads, recording,
 type Key = str | int | UUID | tuple[str | int | UUID, ...]
 """The types of key that can identify an item."""
 
-_KNOWN = {each.__name__: each for each in (date, datetime, Decimal, UUID)}
+_KNOWN = {(unfrozen(each) or each).__name__: each for each in (date, datetime, Decimal, UUID)}
 """Types that work without a return annotation, which `uuid4` lacks, although they are not in MessagePack."""
 _NAME_THE_ITEM = 'the key must name the item, as in f"charge/{invoice.id}"'
 
@@ -128,7 +129,7 @@ def _codec(returns: object, type_name: str) -> Codec[Any]:
 
 
 def _encoded(function: Callable[[], object], returns: object, value: object) -> bytes:
-    type_name = type(value).__name__
+    type_name = (unfrozen(type(value)) or type(value)).__name__
     codec = _codec(returns, type_name)
     with suppress(*UNENCODABLE, InvalidArgument):
         encoded = codec.encode(value)

@@ -4,9 +4,12 @@ import asyncio
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 
 # macOS has no CLOCK_BOOTTIME. Its CLOCK_MONOTONIC, unlike `time.monotonic`, advances during suspend.
 _BOOTTIME = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+_STEADY = getattr(time, "CLOCK_UPTIME_RAW", time.CLOCK_MONOTONIC)
+"""The clock behind `time.monotonic`. It runs on while a test has frozen that function, as freezegun does."""
 
 
 class SystemClock:
@@ -20,7 +23,7 @@ class SystemClock:
     def __init__(self) -> None:
         # Calling the function directly is faster than a method. It is looked up here, not at import, because
         # a simulated host has substituted its own by now.
-        self.monotonic = time.monotonic
+        self.monotonic = partial(time.clock_gettime, _STEADY)
 
     def boottime(self) -> float:
         return time.clock_gettime(_BOOTTIME)
