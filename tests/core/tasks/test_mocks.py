@@ -8,6 +8,7 @@ from unittest.mock import AsyncMock, MagicMock, patch
 import pytest
 
 from coterie import App, sleep, step
+from coterie.errors import Parked
 from coterie.testing import Cluster
 
 app = App("mocked")
@@ -37,6 +38,17 @@ async def compare(name: str) -> str:
     quotes = [await step(getattr(HERE, name), number) for number in range(2)]
     await sleep(86400)  # So the results are replayed.
     return repr(quotes)
+
+
+async def test_a_lambda_in_place_of_a_step_is_told_to_become_a_mock(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with Cluster(app, nodes=1) as cluster:
+        monkeypatch.setattr(HERE, "ask", lambda number: number)
+        with pytest.raises(Parked, match=r"Mock\(side_effect="):
+            await compare.run("ask")
+        monkeypatch.setattr(HERE, "ask", MagicMock(side_effect=lambda number: number))
+        run = await compare.start("ask")
+        await cluster.advance(86400)
+        assert await run.result() == "[0, 1]"
 
 
 @pytest.mark.parametrize(

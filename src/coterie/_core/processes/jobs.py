@@ -42,6 +42,8 @@ class _Declared(Protocol):
     @property
     def inputs(self) -> Codec[list[Any]]: ...
 
+    def call_here(self, arguments: dict[str, object]) -> object: ...
+
 
 class Job:
     """A function that worker processes can call. A worker declares the same job by importing `module`."""
@@ -57,7 +59,6 @@ class Job:
             )
         self.file: str = file
         self.declared = declared
-        self.function = function
         self.memory_mb = memory_mb
         self.id: str = ""
 

@@ -207,10 +207,11 @@ def _managed(job: Job) -> Callable[..., object]:
         step = CURRENT.get().work
         if isinstance(step, WorkerStep) and not job.declared.repeatable:
             SENT_BY_WORKER.set((step.step_key, SentMessages()))
-        ProcessInputs.current = kwargs or dict(zip(parameters, args, strict=False))
+        arguments = kwargs or dict(zip(parameters, args, strict=False))
+        ProcessInputs.current = arguments
         try:
             with job.declared.presence.hooks.enter():
-                return job.function(*args, **kwargs)
+                return job.declared.call_here(arguments)
         finally:
             ProcessInputs.current = None
 
