@@ -46,6 +46,19 @@ def is_cancelled() -> bool:
     return task is not None and task.cancelling() > 0
 
 
+def as_failure(error: BaseException) -> BaseException:
+    """Return an error that was just caught. A `GeneratorExit` that the program has raised becomes another.
+
+    The one that closes a coroutine stays. Python raises that in each coroutine anew, so it has come from no
+    inner call.
+    """
+    if not isinstance(error, GeneratorExit) or not (error.__traceback__ and error.__traceback__.tb_next):
+        return error
+    failure = RuntimeError("the function raised GeneratorExit")
+    failure.__cause__ = error
+    return failure
+
+
 def is_panic(error: BaseException) -> bool:
     """Return whether `error` is neither an `Exception` nor a request to stop. `SystemExit` is an example."""
     return not isinstance(error, (Exception, asyncio.CancelledError, GeneratorExit, KeyboardInterrupt))
