@@ -2,13 +2,14 @@
 
 import os
 import sys
+from contextlib import suppress
 from importlib import import_module
 from typing import Any
 
 from django.apps import AppConfig
 from django.conf import settings
 from django.db.models.signals import pre_migrate
-from django.utils.module_loading import autodiscover_modules
+from django.utils.module_loading import autodiscover_modules, import_string
 
 from coterie._core.system.signals import obey_sigterm
 from coterie.errors import InvalidConfiguration
@@ -62,9 +63,16 @@ class CoterieConfig(AppConfig):
         if "celery" in sys.modules:
             import_module("coterie.celery")
         backend = f"{self.name}.backend"
-        if any(each["BACKEND"].startswith(backend) for each in settings.TASKS.values()):
+        if any(_is_derived(each["BACKEND"], backend) for each in settings.TASKS.values()):
             autodiscover_modules("tasks")  # They may declare the backend's queues, with limits.
             import_module(backend).declare_queues()
+
+
+def _is_derived(path: str, module: str) -> bool:
+    """Return whether the class with this dotted path is from `module`, or has a base class from there."""
+    with suppress(ImportError):  # Django reports that when the class is used.
+        return any(base.__module__ == module for base in import_string(path).__mro__)
+    return False
 
 
 def _before_migrate(*, using: str, verbosity: int, **_: object) -> None:

@@ -19,7 +19,7 @@ from django.conf import settings
 from django.tasks import Task, TaskContext, TaskResult, TaskResultStatus, task_backends
 from django.tasks.backends.base import BaseTaskBackend
 from django.tasks.base import TaskError
-from django.tasks.exceptions import InvalidTask, TaskResultDoesNotExist
+from django.tasks.exceptions import TaskResultDoesNotExist
 from django.tasks.signals import task_enqueued, task_finished, task_started
 from django.utils import timezone
 from django.utils.json import normalize_json
@@ -134,8 +134,8 @@ class Backend(BaseTaskBackend):
 
     def enqueue[**P, R](self, task: Task[P, R], args: object, kwargs: object) -> TaskResult[P, R]:
         self.validate_task(task)
-        if (queue := app.declared(Queue).get(task.queue_name)) is None:
-            raise InvalidTask(f"Unknown queue {task.queue_name!r}. Add it to QUEUES in TASKS.")
+        # Django has checked the name. `"QUEUES": []` allows any, and undeclared ones share the default queue.
+        queue = app.declared(Queue).get(task.queue_name)
         at = task.run_after
         if at is not None and timezone.is_naive(at):
             at = timezone.make_aware(at, timezone.get_default_timezone())

@@ -257,6 +257,26 @@ def test_the_tests_of_a_project_run_on_its_test_database(project: Project) -> No
         assert project.sql(SCHEMAS) == []
 
 
+AUDITED = """
+from coterie.django.backend import Backend
+
+class Audited(Backend): ...
+"""
+WITH_A_SUBCLASS = """
+from probe_settings import *
+
+TASKS = {"default": {"BACKEND": "audited.Audited", "QUEUES": ["default", "single", "audits"]}}
+"""
+
+
+@pytest.mark.parametrize("urls", ["sqlite+pysqlite"], indirect=True)
+def test_a_subclass_of_the_backend_declares_its_queues(project: Project) -> None:
+    (project.folder / "audited.py").write_text(AUDITED)
+    (project.folder / "with_a_subclass.py").write_text(WITH_A_SUBCLASS)
+    code = "from coterie import Queue; from coterie.django import app; print(*app.declared(Queue))"
+    assert "audits" in project.run("-m", "django", "shell", "--settings=with_a_subclass", "-c", code)
+
+
 @on_both
 def test_django_tasks_under_pytest_django(project: Project) -> None:
     tests = PROBE / "probe" / "with_pytest.py", PROBE / "probe" / "tests.py"

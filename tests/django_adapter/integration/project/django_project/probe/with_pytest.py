@@ -113,6 +113,15 @@ def test_only_registered_tasks_run(cluster):
     assert run.result()
 
 
+@pytest.mark.parametrize("queues", [["default", "late"], []])
+def test_a_test_may_override_the_queues_of_a_running_cluster(cluster, settings, queues):
+    settings.TASKS = {"default": {"BACKEND": "coterie.django.backend.Backend", "QUEUES": queues}}
+    result = jobs.add.using(queue_name="late").enqueue("late")
+    cluster.run_until_idle()
+    result.refresh()
+    assert (result.status, result.task.queue_name) == ("SUCCESSFUL", "late")
+
+
 def test_without_a_cluster_nothing_reaches_the_engine(db):
     assert jobs.add.get_result(jobs.add.enqueue("waits").id).status == "READY"
     with pytest.raises(NotRunning, match="running_cluster"):
