@@ -10,7 +10,7 @@ from coterie import App
 from coterie._core.cluster.members import Member
 from coterie._core.cluster.releases import all_nodes_understand
 from coterie._core.ports.store import Commit, Put
-from coterie.errors import InvalidConfiguration
+from coterie.errors import Conflict, InvalidConfiguration
 from coterie.testing import Cluster
 
 
@@ -33,6 +33,24 @@ async def test_a_new_form_waits_for_the_last_node_of_the_previous_release() -> N
         assert await all_nodes_understand(node, "0.6")
         assert not await all_nodes_understand(node, "0.7")
         await until(lambda: all_nodes_understand(node, "0.7"))
+
+
+@virtual
+async def test_a_stored_schedule_may_need_both_days_once_all_nodes_can_read_that() -> None:
+    app = App("shop")
+
+    @app.task
+    async def rotate() -> None: ...
+
+    rotations = app.schedules(rotate)
+    async with Cluster(app, nodes=1) as cluster:
+        await add_record(cluster, "0.6.0", ttl_s=30)
+        await asyncio.sleep(1)
+        await rotations.add("weekly", cron="0 9 * * tue")
+        with pytest.raises(Conflict, match="on every node"):
+            await rotations.add("monthly", cron="0 9 1-7 * +tue")
+        await asyncio.sleep(40)
+        await rotations.add("monthly", cron="0 9 1-7 * +tue")
 
 
 @virtual

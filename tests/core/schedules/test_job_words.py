@@ -35,6 +35,8 @@ def test_an_interval_is_described_in_words(seconds: float, words: str) -> None:
         ("0 0 11,21,22 * *", "at 00:00 on the 11th, the 21st, and the 22nd day of month"),
         ("0 12 13 * fri", "at 12:00 on the 13th day of month and on Friday"),
         ("0 12 */15 * fri", "at 12:00 on every 15th day of month from 1 through 31 if it's on Friday"),
+        ("0 12 13 * +fri", "at 12:00 on the 13th day of every month, but only on Friday"),
+        ("0 12 * * +fri", "at 12:00 on Friday"),
         ("0 12 1 */5 *", "at 12:00 on the first day of every fifth month from January"),
         ("0 12 * * */2", "at 12:00 on every second day of week from Sunday"),
         ("0 12 1-31 * fri", "at 12:00 every day"),

@@ -32,11 +32,16 @@ def _every(seconds: float) -> str:
 @lru_cache(maxsize=1024)
 def _cron(cron: Cron) -> str:
     minute, hour, day, month, weekday = cron.fields
-    either_suffices = not day.startswith("*") and not weekday.startswith("*")
+    weekday = weekday.removeprefix("+")
+    either_suffices = not (cron.needs_both_days or day.startswith("*") or weekday.startswith("*"))
     if either_suffices and (_is_daily(day, "*") or _is_daily("*", weekday)):
         # cronsim would describe only the other field, as if `* * 1-31 * 0` ran only on Sundays.
         day = weekday = "*"
-    words = CronSim(f"{minute} {hour} {day} {month} {weekday}", cron.at(0)).explain()
+    if cron.needs_both_days and "*" not in (day, weekday):  # cronsim would say that either suffices.
+        words = CronSim(f"{minute} {hour} {day} {month} *", cron.at(0)).explain()
+        words += ", but only " + CronSim(f"0 0 * * {weekday}", cron.at(0)).explain().removeprefix("At 00:00 ")
+    else:
+        words = CronSim(f"{minute} {hour} {day} {month} {weekday}", cron.at(0)).explain()
     # The day `*/15` is the 1st, the 16th and the 31st, which "every 15th day of month" does not say.
     words = re.sub(r"(every \w+ day of month)(?! from)", r"\1 from 1 through 31", words)
     words = re.sub(r"(every \w+ month)(?! from)", r"\1 from January", words)
