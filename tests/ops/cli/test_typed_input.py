@@ -51,6 +51,16 @@ def test_a_file_may_have_a_byte_order_mark_and_crlf(name: str, monkeypatch: pyte
     assert ran.returncode == 0, ran.stderr
 
 
+@pytest.mark.parametrize(
+    "command",
+    ["runs start greeter.py greet -", "maps put greeter.py notes a -", "runs replay greeter.py broken.json"],
+)
+def test_a_json_error_gives_its_line(command: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    Path("broken.json").write_text('{\n  "name": "ada",\n  loudly: true\n}\n')
+    monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(Path("broken.json").read_bytes()), "utf-8"))
+    assert "line 3" in " ".join(coterie(*command.split()).stderr.split())
+
+
 @pytest.mark.parametrize("encoding", ["cp1252", "utf-16"])
 @pytest.mark.parametrize("name", FILES)
 def test_another_encoding_is_named_as_the_cause(

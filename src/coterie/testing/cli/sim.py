@@ -170,7 +170,12 @@ def _parse_replay(replay: str) -> tuple[int, Edits]:
         raise InvalidArgument(
             f"{file} must be UTF-8 text with edits of the recorded choices, as `coterie sim` writes them"
         ) from error
-    return int(seed), Edits.from_json(text)
+    try:
+        return int(seed), Edits.from_json(text)
+    except InvalidArgument as error:
+        raise InvalidArgument(
+            f"{file}: {error.message}", hint="use a file that `coterie sim` wrote"
+        ) from None
 
 
 def _explore(campaign: Campaign, report: Report, budget: int) -> int:
