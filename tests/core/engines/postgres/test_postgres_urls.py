@@ -41,15 +41,62 @@ async def test_security_that_the_driver_lacks_is_refused_by_name(option: str) ->
             pass
 
 
+def suggested_for(url: str) -> str:
+    with pytest.raises(InvalidConfiguration) as raised:
+        PostgresConfig.from_url(url)
+    assert "secret" not in f"{raised.value} {raised.value.hint}"
+    return raised.value.hint.partition("COTERIE_ENGINE='")[2].partition("'")[0]
+
+
+@pytest.mark.parametrize(
+    ("given", "expected"),
+    [
+        (
+            "ann:secret@ep-1.example/shop?sslmode=require&channel_binding=require",
+            "ann:PASSWORD@ep-1.example/shop?sslmode=verify-full&sslrootcert=system",
+        ),
+        (
+            "db/shop?password=secret&schema=jobs&sslrootcert=ca.pem&channel_binding=require&sslaccept=strict",
+            "db/shop?password=PASSWORD&schema=jobs&sslrootcert=ca.pem&sslmode=verify-full",
+        ),
+    ],
+)
+def test_a_refusal_gives_the_url_that_works(
+    given: str, expected: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("SSL_CERT_FILE", __file__)
+    suggested = suggested_for(f"postgresql://{given}")
+    assert suggested == f"postgresql://{expected}"
+    assert "sslmode=verify-full" in PostgresConfig.from_url(suggested).dsn
+
+
+def test_the_url_of_a_refusal_overrides_a_variable(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("SSL_CERT_FILE", __file__)
+    monkeypatch.setenv("PGCHANNELBINDING", "require")
+    assert "sslmode=verify-full" in PostgresConfig.from_url(suggested_for("postgresql://db/shop")).dsn
+
+
 @pytest.mark.parametrize(
     ("given", "expected"),
     [
         ("ann@server:secret@host/shop?ssl=true", "ann%40server:secret@host/shop?sslmode=require"),
         ("ann@localhost:6432/shop?host=/cloudsql/a:b:c", "ann@%2Fcloudsql%2Fa%3Ab%3Ac:6432/shop"),
+        (
+            "ann@/shop?unix_sock=/cloudsql/a:b:c/.s.PGSQL.5432",
+            "ann@%2Fcloudsql%2Fa%3Ab%3Ac%2F.s.PGSQL.5432/shop",
+        ),
+        ("ann@/shop?hostaddr=10.0.0.3&sslmode=verify-ca", "ann@10.0.0.3/shop?sslmode=verify-ca"),
+        ("ann@host/shop?sslmode=no-verify&uselibpqcompat=true", "ann@host/shop?sslmode=require"),
+        (
+            "postgres.ref@host:6543/postgres?workaround=supabase-pooler.vercel",
+            "postgres.ref@host:6543/postgres",
+        ),
+        ("ann@host:25060/defaultdb?sslmode=require", "ann@host:25060/defaultdb?sslmode=require"),
+        ("ann@host/shop?options=endpoint%3Dep-1", "ann@host/shop?options=endpoint%3Dep-1"),
         ("ann@/shop?host=db1:5432&host=db2:5433", "ann@db1:5432,db2:5433/shop"),
     ],
 )
-def test_the_urls_of_azure_cloud_sql_and_sqlalchemy_are_translated(given: str, expected: str) -> None:
+def test_the_urls_of_providers_and_other_clients_are_translated(given: str, expected: str) -> None:
     assert PostgresConfig.from_url(f"postgres://{given}").dsn == f"postgresql://{expected}"
 
 

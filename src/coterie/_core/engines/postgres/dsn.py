@@ -32,24 +32,23 @@ _OTHER_TUNING = {
     "socket_timeout",
     "statement_cache_size",
     "supa",
+    "uselibpqcompat",
+    "workaround",
 }
-"""Options of Prisma, SQLAlchemy and Supabase."""
+"""Options of Prisma, SQLAlchemy, node-postgres, Supabase and Vercel."""
 
-_VERIFY = "sslmode=verify-full&sslrootcert=system (or the path of your provider's CA file)"
+_AUTHENTICATING = ("channel_binding", "gssencmode", "require_auth", "sslaccept")
+"""The options that asyncpg lacks, and whose purpose a verified certificate serves too."""
 _UNSUPPORTED = {
-    "channel_binding": f"authenticate the server with {_VERIFY}",
-    "gssencmode": f"encrypt with {_VERIFY}",
     "hostaddr": "name the server as the host",
-    "require_auth": f"authenticate the server with {_VERIFY}",
     "requirepeer": "protect the socket with the permissions of its directory",
     "requiressl": "use sslmode",
-    "sslaccept": f"use {_VERIFY}",
     "sslcertmode": "require client certificates in pg_hba.conf",
     "sslcrldir": "use sslcrl=FILE",
     "sslidentity": "use sslcert=FILE&sslkey=FILE",
     "sslsni": "connect to an IP address, for which no server name is sent",
 }
-"""The options that asyncpg lacks, and what to do instead."""
+"""Further options that asyncpg lacks, and what to do instead."""
 _HARMLESS_VALUES = {
     "channel_binding": {"disable", "prefer"},
     "gssencmode": {"disable", "prefer"},
@@ -70,7 +69,9 @@ _VARIABLES = {
     "sslcrldir": "PGSSLCRLDIR",
 }
 """Environment variables that libpq reads and asyncpg ignores."""
-_SSL_MODES = {"true": "require", "false": "disable"}
+_SSL_MODES = {"true": "require", "false": "disable", "no-verify": "require"}
+"""libpq's modes for those of other clients."""
+_SECRETS = {"password", "sslpassword"}
 
 
 def asyncpg_dsn(parts: SplitResult, given: Mapping[str, str]) -> str:
@@ -80,10 +81,13 @@ def asyncpg_dsn(parts: SplitResult, given: Mapping[str, str]) -> str:
     """
     options = {name: os.environ.get(variable, "") for name, variable in _VARIABLES.items()}
     options.update(given)
+    _name_the_host(parts, options)
+    _check_no_other_authentication(parts, options)
     options = _supported(options)
-    if "ssl" in options:
-        mode = options.pop("ssl")
-        options.setdefault("sslmode", _SSL_MODES.get(mode, mode))
+    if mode := options.pop("ssl", ""):
+        options.setdefault("sslmode", mode)
+    if mode := options.get("sslmode", ""):
+        options["sslmode"] = _SSL_MODES.get(mode, mode)
     if options.get("sslrootcert", os.environ.get("PGSSLROOTCERT")) == "system":
         _trust_system_authorities(options)
     login, at, hosts = parts.netloc.rpartition("@")
@@ -99,6 +103,50 @@ def asyncpg_dsn(parts: SplitResult, given: Mapping[str, str]) -> str:
     if options:
         dsn += f"?{urlencode(options)}"
     return dsn
+
+
+def _name_the_host(parts: SplitResult, options: dict[str, str]) -> None:
+    """Take the host from pg8000's `unix_sock`, or from a lone `hostaddr`, as in the URLs of Cloud SQL."""
+    has_host = (
+        parts.netloc.rpartition("@")[2].partition(":")[0] or options.get("host") or os.environ.get("PGHOST")
+    )
+    if options.get("unix_sock"):
+        options["host"] = options.pop("unix_sock")
+    elif options["hostaddr"] and not has_host:
+        options["host"] = options.pop("hostaddr")
+
+
+def _check_no_other_authentication(parts: SplitResult, options: Mapping[str, str]) -> None:
+    """Refuse a check of the server that asyncpg lacks, and give the URL that checks its certificate instead.
+
+    That is another guarantee, so the user has to choose it.
+    """
+    lacking = [name for name in _AUTHENTICATING if _demands(name, options.get(name, ""))]
+    if not lacking:
+        return
+    pairs = [each.partition("=") for each in parts.query.split("&") if each]
+    kept = {name: value for name, _, value in pairs if name not in {*lacking, "ssl"}}
+    kept |= dict.fromkeys(kept.keys() & _SECRETS, "PASSWORD")
+    kept |= {name: "" for name in lacking if os.environ.get(_VARIABLES.get(name, ""))}
+    kept["sslmode"] = "verify-full"
+    if not os.environ.get("PGSSLROOTCERT"):
+        kept.setdefault("sslrootcert", "system")
+    if "host" in kept:  # SQLAlchemy repeats this option.
+        kept["host"] = ",".join(value for name, _, value in pairs if name == "host")
+    login, at, hosts = parts.netloc.rpartition("@")
+    user, colon, _ = login.partition(":")
+    query = "&".join(f"{name}={value}" for name, value in kept.items())
+    url = f"{parts.scheme}://{user}{colon and ':PASSWORD'}{at}{hosts}{parts.path}?{query}"
+    found = "&".join(f"{name}={options[name]}" for name in lacking)
+    raise InvalidConfiguration(
+        f"Coterie's PostgreSQL driver, asyncpg, does not support the option {found}",
+        hint=f"check the server's certificate instead, with COTERIE_ENGINE='{url}'. "
+        "If your provider has its own CA, set sslrootcert to the path of its file",
+    )
+
+
+def _demands(name: str, value: str) -> bool:
+    return bool(value) and value not in _HARMLESS_VALUES.get(name, ())
 
 
 def _check_not_overridden(options: Mapping[str, str], **parts: str) -> None:
@@ -118,9 +166,11 @@ def _supported(options: Mapping[str, str]) -> dict[str, str]:
     for name, value in options.items():
         if not value or name in _LIBPQ_TUNING or name in _OTHER_TUNING:
             continue
+        if name in _AUTHENTICATING:
+            continue  # Its value demands nothing.
         if name not in _UNSUPPORTED:
             supported[name] = value
-        elif value not in _HARMLESS_VALUES.get(name, ()):
+        elif _demands(name, value):
             raise InvalidConfiguration(
                 f"Coterie's PostgreSQL driver, asyncpg, does not support the option {name}={value}",
                 hint=f"remove it from the URL, the database's settings or the PG* variables, and "
