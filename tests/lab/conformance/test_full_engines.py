@@ -5,7 +5,7 @@ import os
 import subprocess
 import tempfile
 from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager, contextmanager, suppress
+from contextlib import asynccontextmanager, contextmanager
 from functools import partial
 from pathlib import Path
 
@@ -130,6 +130,8 @@ async def test_the_doctor_warns_while_writes_still_succeed(server) -> None:
             await files.put(str(written), os.urandom(MEGABYTE // 2))
             written += 1
         assert written > 10
+        for name in ("one", "two", "three"):
+            await files.put(name, os.urandom(MEGABYTE // 2))
 
 
 @pytest.mark.ci
@@ -149,7 +151,7 @@ async def test_redis_accepts_runs_beside_a_cache_that_keeps_it_full(forbidden: t
             await results(*[await store.start(os.urandom(50_000)) for _ in range(10)])
 
 
-@pytest.mark.parametrize("server", [REDIS, FEW_EXPIRE])
+@pytest.mark.parametrize("server", [REDIS, FEW_EXPIRE, FULL_CACHE])
 async def test_redis_refuses_new_runs_while_it_still_has_room_for_its_backlog(server) -> None:
     app = App("archive")
 
@@ -159,10 +161,10 @@ async def test_redis_refuses_new_runs_while_it_still_has_room_for_its_backlog(se
     async with server() as (url, *_):
         runs = []
         async with app.connect(url):
-            with suppress(Overloaded):
+            with pytest.raises(Overloaded, match="nearly out of memory"):  # noqa: PT012 - until it is full
                 while True:
                     runs.append(await store.start(os.urandom(50_000)))
-                    await asyncio.sleep(0.002)
+                    await asyncio.sleep(0.008)
         async with running(app, url), asyncio.timeout(20):
             await results(*[store.handle(run.id) for run in runs])
 

@@ -7,6 +7,7 @@ while there are such keys, the gauge measures the engine's own, which never expi
 
 import asyncio
 import math
+import re
 from collections.abc import Mapping
 
 from coterie._core.ports.engine import Space
@@ -20,8 +21,11 @@ NEARLY_FULL = 0.9
 HALF_FULL = NEARLY_FULL / 2
 
 _MEASURE_S = 1.0
+_EXPIRES = re.compile(r"keys=\d+,expires=(\d+)")
 _OVERHEAD = ("used_memory_startup", "mem_clients_normal", "mem_replication_backlog")
 """The fields of `INFO` with the memory that the server needs for itself."""
+_UNLISTED_OVERHEAD = 2 * 1024 * 1024
+"""About how many bytes it needs besides, for scripts and statistics."""
 
 
 class MemoryGauge:
@@ -30,7 +34,8 @@ class MemoryGauge:
     def __init__(self, client: RedisClient) -> None:
         self._client = client
         self._time = asyncio.get_running_loop().time
-        self._evictable = 0
+        self._bytes_per_key = 0
+        """The mean size of an evictable key. With it, their number tells their size between measurements."""
         self._measured_at = -math.inf
         self._was_nearly_full = False
 
@@ -41,24 +46,27 @@ class MemoryGauge:
         if not limit:
             return None
         used = int(facts.get("used_memory", 0)) - int(facts.get("mem_not_counted_for_evict", 0))
-        if used >= HALF_FULL * limit and _can_evict(facts):
-            # The cache may have grown since the last measurement, so only a new one may begin the refusals.
-            begins_refusals = used - self._evictable >= NEARLY_FULL * limit and not self._was_nearly_full
-            if begins_refusals or self._time() >= self._measured_at + _MEASURE_S:
-                await self._measure(used - sum(int(facts.get(name, 0)) for name in _OVERHEAD))
-            used = max(0, used - self._evictable)
+        keys = _evictable_keys(facts)
+        if keys and used >= HALF_FULL * limit:
+            # Only a new measurement may begin the refusals, since the cache may have got larger keys.
+            seems_nearly_full = used - keys * self._bytes_per_key >= NEARLY_FULL * limit
+            is_due = self._time() >= self._measured_at + _MEASURE_S
+            if is_due or (seems_nearly_full and not self._was_nearly_full):
+                overhead = _UNLISTED_OVERHEAD + sum(int(facts.get(name, 0)) for name in _OVERHEAD)
+                await self._measure(used - overhead, keys)
+            used = max(0, used - keys * self._bytes_per_key)
         self._was_nearly_full = used >= NEARLY_FULL * limit
         return Space(used, limit, "maxmemory")
 
-    async def _measure(self, all_keys_bytes: int) -> None:
+    async def _measure(self, data_bytes: int, evictable_keys: int) -> None:
         own_bytes = int(await self._client.run(MEASURE))
-        self._evictable = max(0, all_keys_bytes - own_bytes)
+        self._bytes_per_key = max(0, data_bytes - own_bytes) // evictable_keys
         self._measured_at = self._time()
 
 
-def _can_evict(facts: Mapping[str, str]) -> bool:
-    """Return whether the policy evicts keys with an expiry, and any database has one."""
+def _evictable_keys(facts: Mapping[str, str]) -> int:
+    """Return how many keys the server may evict, in all its databases."""
     if not facts.get("maxmemory_policy", "").startswith("volatile"):
-        return False
-    databases = (text for text in facts.values() if text.startswith("keys="))
-    return any("expires=0" not in text.split(",") for text in databases)
+        return 0
+    databases = (_EXPIRES.match(text) for text in facts.values())
+    return sum(int(found[1]) for found in databases if found)
