@@ -2,9 +2,10 @@
 
 import asyncio
 from collections.abc import Sequence
+from dataclasses import make_dataclass
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from typing import Any
+from typing import Any, Union
 from unittest.mock import patch
 
 import msgspec
@@ -20,7 +21,7 @@ from coterie import App, Retry, Transaction
 from coterie._core.node import connect, hangs
 from coterie.engines.api import Commit, Put
 from coterie.errors import InvalidConfiguration, Unavailable
-from coterie.events import Event, Topic, View
+from coterie.events import CloudEvents, Event, Topic, View
 from coterie.events.ops.admin import dead_letters, replay_dead_letters
 from coterie.testing import Cluster
 
@@ -103,6 +104,33 @@ async def test_kafkas_tools_show_and_reset_the_offset(
     await owner.send(10, 11, 12)
     await owner.reset(12)
     assert await billing.run_until(12) == [12]
+
+
+async def test_skipped_events_arrive_without_moving_the_offset_back(
+    cluster: lab.Cluster, tmp_path: Path
+) -> None:
+    owner = await Owner(cluster).create(1)
+    names = ["shipped" if number % 500 == 1 else "other" for number in range(1500)] + ["placed"]
+    await owner.send(*({"specversion": "1.0", "type": name, "data": {}} for name in names))
+    offsets: dict[int, int] = {}
+
+    async def note(event: Event[Any]) -> None:
+        await asyncio.sleep(1.5 if event.offset == 1 else 0)  # Meanwhile, the node commits its offset.
+        offsets[event.offset] = await owner.offset()
+
+    for listed, count in ((["placed"], 1), (["placed", "shipped"], 4)):
+        app = App("billing")
+        types = {name: make_dataclass(name.title(), []) for name in listed}
+        format_ = CloudEvents("/shop", types)
+        orders = Topic(app, "orders", Union[*types.values()], at=owner.url, format=format_)
+        orders.subscribe_events(group=owner.group)(note)
+        async with Cluster(
+            app, nodes=1, lease_s=60, engine=f"sqlite:///{tmp_path}/e.db", brokers=True
+        ) as nodes:
+            await until(lambda count=count: len(offsets) >= count)
+            await nodes.stop(0)
+    del offsets[1500]
+    assert offsets == {1: 1501, 501: 1501, 1001: 1501}
 
 
 async def test_a_foreign_offset_applies_once_although_the_node_dies(
