@@ -203,3 +203,14 @@ def test_queues_that_would_be_merged_are_refused(names: tuple[str, str]) -> None
     celery.conf.task_routes = {f"task{number}": {"queue": name} for number, name in enumerate(names)}
     with pytest.raises(InvalidConfiguration, match="would both be"):
         WorkerBroker(App("merged"), celery).load()
+
+
+def test_a_queue_that_is_named_in_several_places_is_one_queue() -> None:
+    celery = Celery("named", broker="coterie://", set_as_current=False)
+    celery.conf.task_default_queue = "mail.bulk"
+    celery.conf.task_routes = {"news": {"queue": "mail.bulk"}, "bills": {"queue": "mail_bulk"}}
+    app = App("named")
+    app.queue("mail-bulk")
+    worker = WorkerBroker(app, celery)
+    worker.load()
+    assert {"mail-bulk", "mail_bulk"} <= set(worker.queues)

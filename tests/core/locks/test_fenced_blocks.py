@@ -62,3 +62,20 @@ def test_a_former_holder_cannot_write_from_a_thread_or_another_event_loop() -> N
         assert stock.sync.get("tea") is None
         asyncio.run(hold_and_write("put"))
         assert stock.sync.get("tea") == 2
+
+
+async def test_a_branch_that_outlives_the_block_may_write_after_the_release() -> None:
+    released = asyncio.Event()
+
+    async def write_later() -> None:
+        await released.wait()
+        await stock.put("tea", 1)
+
+    async with Cluster(app, nodes=1, lease_s=30):
+        async with app.lock("restock"):
+            branch = asyncio.create_task(write_later())
+        async with app.lock("restock"):
+            await stock.put("tea", 2)
+        released.set()
+        await branch
+        assert await stock.get("tea") == 1

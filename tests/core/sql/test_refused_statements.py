@@ -38,6 +38,24 @@ async def test_a_refused_statement_uses_up_the_attempts(urls, function) -> None:
 
 
 @pytest.mark.parametrize("urls", ["postgresql+psycopg"], indirect=True)
+async def test_a_statement_that_meets_its_timeout_once_commits_in_the_next_attempt(urls) -> None:
+    shop = Shop(urls)
+    if int(shop.sql("SHOW server_version_num")[0]) < 170_000:
+        not_tested("transaction_timeout needs PostgreSQL 17")
+    attempts = []
+
+    def sell(session: Session, what: str) -> str:
+        attempts.append(what)
+        session.execute(sa.text("INSERT INTO sales VALUES (:what)"), {"what": what})
+        return take_too_long(session, what) if len(attempts) == 1 else what
+
+    task = shop.app.task(retry=Retry(attempts=2, base_s=0.001))(shop.transaction(sell))
+    async with shop.running():
+        assert await task("tea") == "tea"
+    assert shop.sales == ["tea"]
+
+
+@pytest.mark.parametrize("urls", ["postgresql+psycopg"], indirect=True)
 @pytest.mark.parametrize(
     ("answer", "may_end"),
     [

@@ -324,6 +324,19 @@ async def test_a_task_without_retention_keeps_a_chosen_id_but_no_values() -> Non
             await job.options(id="started").run("private")
 
 
+@virtual
+async def test_a_task_without_retention_may_reuse_a_unique_id_at_once() -> None:
+    app = App("jobs")
+
+    @app.task(keep_s=0)
+    async def job(text: str) -> str:
+        return text
+
+    async with FaultyCluster(app):
+        for text in ("tea", "jam"):
+            assert await job.options(id="sync", unique=True).run(text) == text
+
+
 @pytest.mark.parametrize("keep_runs_s", [None, 7 * 86400])
 @virtual
 async def test_a_run_that_an_undeclared_error_has_failed_outlasts_the_others(keep_runs_s: int | None) -> None:

@@ -7,7 +7,7 @@ from contextlib import suppress
 from typing import Any, Literal
 
 import pytest
-from virtual import FaultyCluster, on_cluster, simulate, until
+from virtual import FaultyCluster, on_cluster, simulate, until, virtual
 
 from coterie import App, Handle, Retry, RunInfo, Transaction, Workflow, gather, receive, sleep, step
 from coterie._ops.admin.queues import pause_queue, resume_queue
@@ -283,6 +283,35 @@ async def test_a_child_is_retried_only_with_its_parked_parent(cluster: Cluster) 
     assert (await show_run(runtime, path)).choices == []
     with pytest.raises(Conflict, match="is a step of publish/1"):
         await do_in_child.handle(path.partition("/")[2]).retry()
+
+
+@virtual
+async def test_a_task_that_a_step_has_only_started_is_retried_on_its_own() -> None:
+    shop = App("shop")
+    is_broken = True
+
+    @shop.task(retry=Retry(attempts=1))
+    async def mail() -> str:
+        if is_broken:
+            raise OSError("no server")
+        return "sent"
+
+    @shop.task
+    async def notify() -> None:
+        await mail.options(id="receipt").start()
+
+    @shop.workflow
+    async def order() -> None:
+        await step(notify)
+
+    async with Cluster(shop, nodes=1):
+        await order()
+        run = mail.handle("receipt")
+        with pytest.raises(RemoteError, match="no server"):
+            await run.result()
+        is_broken = False
+        await run.retry()
+        assert await run.result() == "sent"
 
 
 @pytest.mark.parametrize(("change", "option"), [("argument", "accept_changes"), ("removed", "restart")])

@@ -113,6 +113,21 @@ async def test_a_full_history_parks_its_run_until_the_setting_is_raised(setting,
 
 
 @app.workflow
+async def poll(turns: int) -> str:
+    for number in range(10):
+        await step(fetch, number, 50_000)
+    return await poll.continue_as_new(turns - 1) if turns else "done"
+
+
+@virtual
+async def test_a_workflow_that_continues_as_new_never_fills_its_history() -> None:
+    async with FaultyCluster(app) as cluster:
+        roomy = (await cluster.stop(0)).config
+        await cluster._start(replace(roomy, history_records=20, history_mb=1))
+        assert await poll(5) == "done"
+
+
+@app.workflow
 async def too_wide() -> None:
     await gather(step(fetch, number, undo=fetch) for number in range(30))
 

@@ -268,6 +268,11 @@ async def fetch_prices(how: str) -> None:
     else:
         time.sleep(float(how))
 
+@app.task
+def compute() -> None:
+    while time.thread_time() < 3:
+        pass
+
 @app.task(process=True, timeout_s=2, retry=Retry(attempts=1))
 def encode() -> None:
     pathlib.Path("began").touch()
@@ -373,6 +378,14 @@ async def test_neither_a_breakpoint_nor_a_suspended_machine_ends_a_node() -> Non
         await asyncio.sleep(2.5)
         node.send_signal(signal.SIGCONT)
         await asyncio.sleep(1)
+        assert node.poll() is None
+
+
+@pytest.mark.usefixtures("shop")
+async def test_a_plain_task_that_computes_for_longer_than_the_limit_ends_no_node() -> None:
+    coterie("runs", "start", "shop.py", "compute", "--id=1")
+    with node_process() as node:
+        await until(lambda: node.poll() is not None or status_of("compute/1") == "done", 60, every_s=1)
         assert node.poll() is None
 
 

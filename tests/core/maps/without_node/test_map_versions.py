@@ -158,6 +158,12 @@ async def test_an_unreadable_entry_hides_no_other_and_is_reported(maps: Maps) ->
         await Transactional(first)(maps)
 
 
+async def test_a_scan_passes_entries_with_new_fields_and_ignores_those_outside_its_prefix(maps: Maps) -> None:
+    await maps.new.put("music/abba", NewArticle(1, NewKind.RECORD))
+    await maps.new.put("books/dune", NewArticle(1, price=12))
+    assert [item.key async for item in maps.old.scan("books/")] == ["books/dune"]
+
+
 async def first(txn: Transaction, maps: Maps) -> list[str]:
     return [item.key for item in await txn.scan(maps.old, limit=1)]
 

@@ -23,3 +23,18 @@ async def test_a_server_without_appendonly_is_refused_and_left_empty(monkeypatch
         monkeypatch.setenv("COTERIE_DATA_LOSS", "accept")
         async with app.connect(server.url):
             await stock.put("tea", 1)
+
+
+@pytest.mark.parametrize(("appendonly", "data_loss"), [("yes", ""), ("no", "accept")])
+async def test_a_managed_server_that_forbids_config_is_accepted(
+    monkeypatch: pytest.MonkeyPatch, appendonly: str, data_loss: str
+) -> None:
+    app = App("shop")
+    stock = app.map("stock", int)
+    if data_loss:
+        monkeypatch.setenv("COTERIE_DATA_LOSS", data_loss)
+    settings = {"appendonly": appendonly, "maxmemory": "100mb", "maxmemory-policy": "volatile-lru"}
+    async with lab.start("redis", settings=settings) as server:
+        await raw(server, "ACL", "SETUSER", "ann", "on", ">a", "~*", "+@all", "-@admin", "-config")
+        async with app.connect(server.url.replace("//", "//ann:a@")):
+            await stock.put("tea", 1)

@@ -14,11 +14,13 @@ from urllib.parse import urlencode
 
 import pytest
 from lab import servers as lab
+from lab.servers.consul import Consul
 from lab.servers.network import reserve_port
 from lab.servers.tls import make_certificates
 from safeguards.wrapping import around
 from small_kit import LOGINS, SECRET, SERVERS, change_znodes, client, tell_consul, tell_zookeeper
 
+from coterie import App
 from coterie._core.ports import Store
 from coterie._core.ports.store import Check, Commit, Put
 from coterie.engines.consul.client import ConsulClient
@@ -208,6 +210,40 @@ async def test_a_token_needs_its_prefix_and_nothing_else(place: Place, left: str
         await store.commit(Commit((Put("a", b"1", await store.grant(300)),)))
         await tell_consul(place.cluster, f"acl/policy/{made['ID']}", json=policy(left))
         await assert_all_is_denied(store, reads=left == "deny")
+
+
+@pytest.mark.nightly
+@pytest.mark.servers
+@on_consul
+async def test_a_token_that_may_not_ask_whether_consul_keeps_its_data_is_accepted(place: Place) -> None:
+    policy = {"Name": place.prefix, "Rules": f'key_prefix "{place.prefix}/" {{ policy = "write" }}'}
+    made = await tell_consul(place.cluster, "acl/policy", json=policy)
+    token = await tell_consul(place.cluster, "acl/token", json={"Policies": [{"ID": made["ID"]}]})
+    app = App("shop")
+    stock = app.map("stock", int)
+    async with app.connect(place.url.replace(SECRET, token["SecretID"])):
+        await stock.put("tea", 1)
+
+
+@pytest.mark.nightly
+@pytest.mark.servers("consul")
+async def test_a_development_server_is_refused_unless_data_loss_is_accepted(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    command = Consul.command
+
+    async def in_memory(driver: Consul, member: Any) -> list[str]:
+        return [*await command(driver, member), "-dev", "-grpc-port=-1"]
+
+    monkeypatch.setattr(Consul, "command", in_memory)
+    app = App("shop")
+    stock = app.map("stock", int)
+    async with lab.start("consul", settings={"bootstrap_expect": "0"}) as cluster:
+        with pytest.raises(InvalidConfiguration, match=r"-dev.*COTERIE_DATA_LOSS=accept"):
+            await app.connect(cluster.url).__aenter__()
+        monkeypatch.setenv("COTERIE_DATA_LOSS", "accept")
+        async with app.connect(cluster.url):
+            await stock.put("tea", 1)
 
 
 @pytest.mark.nightly

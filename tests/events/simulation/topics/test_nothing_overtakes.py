@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 from numbers_topic import collect, declare, values
+from payload_codecs import Encrypting
 from virtual import FaultyCluster, deploy, simulate, until, virtual
 
 from coterie import App, Retry, StrongMap, Transaction
@@ -439,3 +440,13 @@ async def test_a_known_id_with_another_event_is_refused() -> None:
         await numbers.publish(3, id="older")
         await asyncio.sleep(5)
     assert values(events) == [1]
+
+
+@virtual
+async def test_a_duplicate_is_recognized_although_its_bytes_differ() -> None:
+    app = App("shop", payload_codec=Encrypting())
+    carts = Topic(app, "carts", dict[str, set[int]])
+    async with FaultyCluster(app) as cluster:
+        await carts.publish({"tea": {0, 8}, "jam": set()}, id="a")
+        await carts.publish({"jam": set(), "tea": {8, 0}}, id="a")
+        assert len(await cluster.published(carts)) == 1

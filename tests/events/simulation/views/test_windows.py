@@ -110,6 +110,13 @@ async def test_an_event_for_a_full_sliding_window_becomes_a_dead_letter() -> Non
     assert await dead_letters() == ["InvalidArgument"] * 2
 
 
+@on_cluster(app, needs_virtual_time=True)
+async def test_a_backlog_of_more_events_than_a_sliding_window_holds_fills_none() -> None:
+    await click("bob", *(number / 2 for number in range(120)), then_wait_s=30)
+    assert len(await calls.get("bob")) == 120
+    assert await dead_letters() == []
+
+
 @pytest.mark.nightly
 @simulated
 async def test_a_stalled_partition_is_not_idle(world: World) -> None:

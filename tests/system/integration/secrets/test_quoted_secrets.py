@@ -234,6 +234,25 @@ async def test_a_process_without_the_codec_of_its_app_is_refused(tmp_path) -> No
             pass
 
 
+async def test_another_app_on_the_engine_needs_no_codec_and_a_codec_may_stop_encrypting(tmp_path) -> None:
+    class Decrypting(Encrypting):
+        def encode(self, payload: bytes) -> bytes:
+            return b"plain " + payload
+
+        def decode(self, stored: bytes) -> bytes:
+            return stored.removeprefix(b"plain ") if stored.startswith(b"plain ") else super().decode(stored)
+
+    for name, options, visits in (
+        ("clinic", {"payload_codec": Encrypting()}, 1),
+        ("clinic2", {}, 1),
+        ("clinic", {"payload_codec": Decrypting()}, 2),
+    ):
+        app = App(name, **options)
+        counts = app.map("visits", int)
+        async with app.connect(engine=f"sqlite:///{tmp_path}/clinic.db"):
+            assert await counts.update("ada", lambda count: count + 1, default=0) == visits
+
+
 @virtual
 async def test_inputs_of_maps_bytes_urls_and_replays_do_not_show_secrets(lines: list[str]) -> None:
     app, starts = shop()

@@ -10,6 +10,7 @@ from asgiref.sync import sync_to_async
 from django.apps import apps
 from django.core.management import call_command
 from django.db import connection, transaction
+from django.db.models.signals import post_delete
 from django.test import SimpleTestCase, TestCase, TransactionTestCase
 from orders.models import Order
 
@@ -115,6 +116,19 @@ class WithCluster:
             with pytest.raises(InvalidArgument, match="'shipping' cannot be rolled back"):
                 ship.sync.start("early")
         assert Order.objects.get(pk=run.result()).sku == "early"
+
+    def test_a_receiver_starts_tasks_inside_the_transaction_of_a_deletion(self) -> None:
+        runs = []
+
+        def start(instance: Order, **_: object) -> None:
+            runs.append(tasks.note.sync.start(f"{instance.sku} was deleted"))
+
+        post_delete.connect(start, sender=Order)
+        self.addCleanup(post_delete.disconnect, start, sender=Order)
+        Order.objects.bulk_create([Order(sku="tea", quantity=1), Order(sku="tea", quantity=2)])
+        Order.objects.all().delete()
+        assert len({run.result() for run in runs}) == 2
+        assert notes() == ["tea was deleted"] * 2
 
     def test_each_kind_of_task_sees_the_database_of_the_test(self) -> None:
         for task in (tasks.note_later, tasks.note_elsewhere, tasks.note_through_another):
