@@ -70,7 +70,7 @@ class Engine(_Table):
 
 @receiver(post_save, sender=Engine)
 def _forget_loaded_engine(*, instance: Engine, raw: bool, using: str, **_: object) -> None:
-    """Drop the row that `loaddata` brings from `dumpdata --all` or from 0.3. A node records its own again."""
+    """Drop a row that `loaddata` brings, as from `dumpdata --all`. A node records its own again."""
     if raw:
         Engine.objects.using(using).filter(pk=instance.pk).delete()
 

@@ -8,7 +8,7 @@ from typing import Any
 
 from django.db.backends.base.base import BaseDatabaseWrapper
 
-from coterie._core.sql.connector import Probe
+from coterie._core.sql.connector import Dialect, Probe
 
 _RUNNING_METHODS = ("execute", "executemany", "callproc", "stream")
 """The methods by which a cursor of psycopg 2 or 3 runs a statement. The server counts `COPY` by itself."""
@@ -20,8 +20,8 @@ _UNSEEN_BY: ContextVar[Probe | None] = ContextVar("coterie_unseen_by", default=N
 def showing_statements(connection: BaseDatabaseWrapper, probe: Probe) -> Generator[None]:
     """Show `probe` each statement. On PostgreSQL, one that bypasses Django's `execute` counts as a write."""
     with connection.execute_wrapper(partial(_show_statement, probe)):
-        if connection.vendor != "postgresql":  # The counters of other servers cover all statements.
-            yield
+        if Dialect.called(connection.vendor) is not Dialect.POSTGRESQL:
+            yield  # The counters of other servers cover all statements.
             return
         driver = connection.connection
         usual = driver.cursor_factory

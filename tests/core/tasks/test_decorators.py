@@ -24,10 +24,10 @@ def names_its_first(function: Function) -> Function:
     return wrapper
 
 
-def reads_its_first(function: Function) -> Function:
+def reads_a_keyword(function: Function) -> Function:
     @wraps(function)
     def wrapper(*args, **kwargs):
-        return function(args[0].upper(), *args[1:], **kwargs)
+        return function(*args, **kwargs | {"order": kwargs["order"].upper()})
 
     return wrapper
 
@@ -70,7 +70,7 @@ async def refund_later(order: str, cents: int = 5) -> str:
 
 @pytest.mark.parametrize("function", [refund, refund_later])
 @pytest.mark.parametrize(
-    "decorator", [names_its_first, reads_its_first, takes_only_positions, takes_only_names, stacked]
+    "decorator", [names_its_first, reads_a_keyword, takes_only_positions, takes_only_names, stacked]
 )
 async def test_a_wrapper_gets_the_arguments_in_every_way_to_run(
     decorator: Function, function: Function
@@ -94,7 +94,7 @@ in_processes = App("in-processes")
 
 
 @in_processes.task(process=True, retry=ONCE)
-@reads_its_first
+@names_its_first
 def label(order: str, *, copies: int = 1) -> str:
     return order * copies
 
@@ -109,8 +109,8 @@ async def test_a_wrapper_gets_the_arguments_in_a_worker_process() -> None:
 async def test_a_wrapper_works_around_a_workflow_a_transaction_and_a_cache() -> None:
     def shouting(function: Function) -> Function:
         @wraps(function)
-        async def wrapper(*args, **kwargs):
-            return await function(args[0].upper(), **kwargs)
+        async def wrapper(subject, **kwargs):
+            return await function(subject.upper(), **kwargs)
 
         return wrapper
 
@@ -188,7 +188,7 @@ class Mailer:
         return address
 
     @staticmethod
-    @reads_its_first
+    @names_its_first
     def static(address: str) -> str:
         return address
 

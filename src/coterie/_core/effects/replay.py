@@ -19,7 +19,7 @@ import asyncio
 import logging
 import math
 from bisect import bisect
-from collections import Counter, OrderedDict, defaultdict, deque
+from collections import OrderedDict, defaultdict, deque
 from collections.abc import Callable, Collection, Iterable
 from contextlib import AbstractContextManager
 from typing import NamedTuple
@@ -89,12 +89,11 @@ class Replay:
         """The positions of the unmatched records, by name and digest."""
         for position, each in self.unmatched.items():
             self._positions[each.name, each.digest].append(position)
-        self.sent: Counter[tuple[str, bytes]] = Counter(
-            (each.name, each.digest)
-            for each in self.unmatched.values()
-            if each.is_optional and not each.failed
-        )
-        """How often earlier attempts have sent each message, by name and digest."""
+        self.pages_of: defaultdict[tuple[str, bytes], set[int]] = defaultdict(set)
+        """The pages, one for each commit, in which earlier attempts sent a message, by name and digest."""
+        for each in self.unmatched.values():
+            if each.is_optional and not each.failed:
+                self.pages_of[each.name, each.digest].add(each.page)
         self._writes = [
             position
             for position, each in self.unmatched.items()

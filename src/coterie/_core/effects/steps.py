@@ -140,9 +140,9 @@ def begin_messages(name: str, identities: Iterable[object], *, resend: Resend | 
     retry may omit messages and add new ones. The step has a `record` if all messages were sent before.
     Otherwise, send those that `unsent` returns.
 
-    If the journal has several equal messages, a retry cannot tell which of them it has reached, or whether it
-    has reached a new one. So the step calls `resend` to send a copy, and still has the earlier `record`. Pass
-    None if counting is enough, as for a message with an id.
+    If several commits have sent equal messages, a retry cannot tell which of them it has reached, or whether
+    it has reached a new one. So the step calls `resend` to send a copy, and still has the earlier `record`.
+    Pass None if counting is enough, as for a message with an id.
     """
     if (execution := recording()) is None:
         return begin_step(name)

@@ -1,13 +1,14 @@
 """Calls a task or a workflow through the decorators between `@app.task` and its `def`.
 
-Arguments are stored by name, so nobody knows how the caller has passed them. A wrapper gets them as most
-callers would write them: by position, unless the parameter has a default or is keyword-only.
+Arguments are stored by name, so nobody knows how the caller has passed them. A wrapper gets them by name
+too, unless its own signature asks for some by position.
 """
 
 import inspect
 import re
 from collections.abc import Callable, Iterator
 from inspect import Parameter, Signature
+from types import FunctionType
 from typing import Any
 
 from ..codec.annotations import signature_of
@@ -52,7 +53,7 @@ class Decorated:
         names = list(self.signature.parameters)
         # A wrapper may change the arguments on their way, so in the end only the outermost must take them.
         for wrappers in (self._wrappers, self._wrappers[:1]):
-            for count in (required, 0, len(positional)):
+            for count in (0, required, len(positional)):
                 if all(_takes(wrapper, count, names[count:]) for wrapper in wrappers):
                     return names[:count]
         raise InvalidConfiguration(
@@ -88,12 +89,21 @@ def _signatures_of_wrappers(function: Any) -> Iterator[Signature]:
     """Yield the own signature of each wrapper, from the outside. A transaction checks its function itself."""
     while hasattr(function, "__wrapped__") and not isinstance(function, (FunctionWrapper, SelfRecording)):
         try:
-            yield signature_of(function, follow_wrapped=False)
+            yield _own_signature(function)
         except ValueError:  # A wrapper that is written in C may have none.
             yield signature_of(_any_arguments)
         if inspect.ismethod(function):  # The inner wrappers also get the instance.
             return
         function = function.__wrapped__
+
+
+def _own_signature(wrapper: Any) -> Signature:
+    """Return the signature of a wrapper, even if `functools.wraps` has copied another onto it."""
+    copied = getattr(wrapper.__wrapped__, "__signature__", None)
+    if inspect.isfunction(wrapper) and copied is not None and vars(wrapper).get("__signature__") is copied:
+        defaults, closure = wrapper.__defaults__, wrapper.__closure__
+        wrapper = FunctionType(wrapper.__code__, {}, None, defaults, closure, wrapper.__kwdefaults__)
+    return signature_of(wrapper, follow_wrapped=False)
 
 
 def _any_arguments(*args: object, **kwargs: object) -> None: ...

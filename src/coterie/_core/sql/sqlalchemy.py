@@ -261,7 +261,8 @@ class _ProbedConnection(sa.Connection):
     @classmethod
     def watch(cls, connection: sa.Connection, probe: Probe) -> None:
         """Make `connection`, which serves only one transaction, an instance of this class."""
-        if connection.dialect.name == "postgresql":  # The counters of other servers cover all statements.
+        # The counters of other servers cover all statements.
+        if Dialect.called(connection.dialect.name) is Dialect.POSTGRESQL:
             connection.__class__ = cls
             cast("_ProbedConnection", connection)._probe = probe
 

@@ -13,7 +13,7 @@ from functools import partial
 from typing import NoReturn
 
 from coterie._core.concurrency.background import Background, FailingTask
-from coterie._core.effects.outages import OUTAGES
+from coterie._core.effects.outages import OUTAGES, as_failure
 from coterie._core.effects.selection import always_retried
 from coterie._core.effects.stalls import StalledWork, stalled_tasks
 from coterie._core.kernel.runtime import Runtime
@@ -282,13 +282,14 @@ class _Dispatcher:
                 raise
             while self._tasks[task].uncancel():  # It may have taken several timeouts to end.
                 pass
-            failure = task.interrupted or RuntimeError("the handler raised CancelledError")
+            failure: BaseException = task.interrupted or RuntimeError("the handler raised CancelledError")
             failure.__cause__ = cancelled  # Its traceback shows where the handler was.
             return failure
-        except GeneratorExit, KeyboardInterrupt:
-            raise
-        except BaseException as error:  # noqa: BLE001 - the program's own code runs here
-            return error
+        except BaseException as error:
+            failure = as_failure(error)
+            if isinstance(failure, (GeneratorExit, KeyboardInterrupt)):
+                raise
+            return failure
         return None
 
     # Periodic work.

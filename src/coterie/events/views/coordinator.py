@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from coterie import StrongMap, Transaction
 from coterie._core.cluster.clock import ClusterClock
 from coterie._core.cluster.membership.block import MembershipBlock
-from coterie._core.effects.outages import is_cancelled, is_outage
+from coterie._core.effects.outages import as_failure, is_cancelled, is_outage
 from coterie._core.effects.stalls import Stall, StalledWork, stall_after
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.maps.batches import in_batches
@@ -514,9 +514,10 @@ class ViewCoordinator:
                 with self._runtime.operations.begin("fire", self._view.name):
                     return await Transactional(transaction)(*arguments)
         except BaseException as error:
-            if is_cancelled() or isinstance(error, (GeneratorExit, KeyboardInterrupt)):
+            failure = as_failure(error)
+            if is_cancelled() or isinstance(failure, (GeneratorExit, KeyboardInterrupt)):
                 raise
-            return error
+            return failure
 
 
 async def _batches(table: StrongMap[Any], prefix: str, size: int) -> AsyncIterator[list[str]]:

@@ -9,7 +9,7 @@ import pytest
 from core.effects.test_second_attempts import as_step, failing_once
 from virtual import FaultyCluster, deploy, entries, virtual
 
-from coterie import App, Transaction
+from coterie import App, Retry, Transaction
 from coterie._core.storage.commits import erase
 from coterie.errors import Unavailable
 from coterie.events import Event, Topic, Tumbling, View
@@ -137,7 +137,7 @@ async def test_a_retry_publishes_only_the_events_that_are_new(how: str, again: s
         if how == "many" or (how == "many, then each" and rows):
             await topic.publish_many(unsent)
         else:
-            for row in dict.fromkeys(unsent) if how == "publish" else unsent:  # Equal ones would be refused.
+            for row in dict.fromkeys(unsent) if how == "publish" else unsent:  # Equal ones would be repeated.
                 await topic.publish(row, id=row if how == "id" else "")
         fail()
 
@@ -146,3 +146,20 @@ async def test_a_retry_publishes_only_the_events_that_are_new(how: str, again: s
         await work()
         published = "".join(sorted(each.value for each in await events_of(topic)))
         assert published == ("abcd" if how in {"id", "publish"} else "aabcd")
+
+
+@virtual
+async def test_generator_exit_from_a_handler_uses_an_attempt() -> None:
+    app, calls = App("exits"), []
+    topic = Topic(app, "events", int)
+
+    @topic.subscribe(group="leave", retry=Retry(attempts=2))
+    async def leave(event: Event[int]) -> None:
+        calls.append(event.value)
+        if event.value == 1:
+            raise GeneratorExit
+
+    async with Cluster(app, nodes=1):
+        await topic.publish_many([1, 2])
+        await asyncio.sleep(600)
+    assert sorted(calls) == [1, 1, 2]
