@@ -154,9 +154,9 @@ async def test_generator_exit_from_a_handler_uses_an_attempt() -> None:
     topic = Topic(app, "events", int)
 
     @topic.subscribe(group="leave", retry=Retry(attempts=2))
-    async def leave(event: Event[int]) -> None:
-        calls.append(event.value)
-        if event.value == 1:
+    async def leave(number: int) -> None:
+        calls.append(number)
+        if number == 1:
             raise GeneratorExit
 
     async with Cluster(app, nodes=1):
