@@ -68,15 +68,28 @@ async def test_all_folders_share_the_database_that_the_first_process_has_created
 
 
 @once
+async def test_a_copy_of_a_project_has_its_own_database(shop: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    Path("../srv/jobs").mkdir()
+    monkeypatch.chdir("../srv/jobs")
+    await put(shop, 1)
+    copy = Path(shutil.copytree("..", "../../copy", symlinks=True)).resolve()
+    assert (copy / ".coterie/shop.db").resolve() == copy / "jobs/.coterie/shop.db"
+
+
+@once
 @pytest.mark.parametrize("folder", ["../home", "../srv"])
-async def test_a_program_forgets_the_database_of_a_folder_that_is_gone(
-    shop: Any, folder: str, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("keeps_folder", [False, True])
+async def test_a_program_forgets_a_database_that_is_gone(
+    shop: Any, folder: str, keeps_folder: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await put(shop, 1)
     Path("../home").mkdir()
     monkeypatch.chdir(folder)
     shutil.rmtree("../cron")
+    if keeps_folder:
+        Path("../cron/.coterie").mkdir(parents=True)
     assert await get(shop) is None
+    assert not Path("../cron/.coterie/shop.db").exists()
     await put(shop, 2)
     monkeypatch.chdir("..")
     assert await get(shop) == 2

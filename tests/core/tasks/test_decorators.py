@@ -90,6 +90,37 @@ async def test_a_wrapper_gets_the_arguments_in_every_way_to_run(
         assert await batch.reduce(str.__add__, "") == "C 5"
 
 
+async def test_the_names_of_a_wrappers_parameters_may_mean_something_else_in_the_function() -> None:
+    app = App("shop")
+
+    def with_session(function: Function) -> Function:
+        @wraps(function)
+        def wrapper(order, cents=5):
+            return function("session", order, cents)
+
+        return wrapper
+
+    @app.task(retry=ONCE)
+    @passes_on
+    def command(name: str, args: list[str], kwargs: dict[str, int]) -> str:
+        return f"{name} {args} {kwargs}"
+
+    @app.task(retry=ONCE)
+    @names_its_first
+    def mail(to: str, subject: str = "none") -> str:
+        return f"{to} {subject}"
+
+    @app.task(retry=ONCE)
+    @with_session
+    def charge(session: object, order: str, cents: int) -> str:
+        return f"{session} {order} {cents}"
+
+    async with Cluster(app, nodes=1):
+        assert await command("clear", ["a"], {}) == "clear ['a'] {}"
+        assert [await mail("ann", "hi"), await mail("ann")] == ["ANN hi", "ANN none"]
+        assert [await charge("a"), await charge("a", 7)] == ["session a 5", "session a 7"]
+
+
 in_processes = App("in-processes")
 
 

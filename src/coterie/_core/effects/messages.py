@@ -38,5 +38,5 @@ class SentMessages:
         return self._numbers[key]
 
 
-SENT_BY_WORKER: ContextVar[tuple[str, SentMessages] | None] = ContextVar("coterie.sent", default=None)
-"""In a worker process, which has no journal, the key of the step and what its attempt has sent."""
+SENT_BY_WORKER: ContextVar[tuple[str, SentMessages, bool] | None] = ContextVar("coterie.sent", default=None)
+"""In a worker process: the step's key, what its attempt has sent, and whether it is the first."""

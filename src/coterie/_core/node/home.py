@@ -57,12 +57,16 @@ def link_from_program(app: Declarations, config: NodeConfig) -> None:
             _remove_dead_link(link)
             make_folder(database.parent)
             make_folder(link.parent)
-            link.symlink_to(database)
+            if not database.exists():
+                database.touch(0o600)  # Until it exists, another process would take the link for dead.
+            # A copy of the project must not lead back to the original's engine.
+            is_inside = database.is_relative_to(folder)
+            link.symlink_to(database.relative_to(link.parent, walk_up=True) if is_inside else database)
 
 
 def _remove_dead_link(path: Path) -> None:
-    """Remove a link into a folder that is gone, such as a temporary one."""
-    if path.is_symlink() and not path.resolve().parent.exists():
+    """Remove a link to a file that is gone, as with a temporary folder."""
+    if path.is_symlink() and not path.exists():
         path.unlink(missing_ok=True)
 
 

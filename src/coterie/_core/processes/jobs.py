@@ -92,6 +92,8 @@ class WorkerStep(msgspec.Struct, frozen=True, array_like=True):
     run_info: RunInfo
     path: str
     """The name of the run in log records."""
+    is_first_attempt: bool = False
+    """Whether it is certain that the step has not run before."""
 
 
 class JobRequest(msgspec.Struct, frozen=True, array_like=True):

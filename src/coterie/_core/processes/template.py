@@ -206,7 +206,7 @@ def _managed(job: Job) -> Callable[..., object]:
         RUNNING_JOB.set(job)
         step = CURRENT.get().work
         if isinstance(step, WorkerStep) and not job.declared.repeatable:
-            SENT_BY_WORKER.set((step.step_key, SentMessages()))
+            SENT_BY_WORKER.set((step.step_key, SentMessages(), step.is_first_attempt))
         arguments = kwargs or dict(zip(parameters, args, strict=False))
         ProcessInputs.current = arguments
         try:

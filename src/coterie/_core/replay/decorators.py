@@ -38,9 +38,10 @@ class Decorated:
     def _without_supplied(self, signature: Signature) -> Signature:
         """Leave out the parameters that a wrapper with a fixed signature does not take, and so supplies."""
         for wrapper in self._wrappers:
-            if wrapper.parameters.keys() < signature.parameters.keys():
-                kept = [each for name, each in signature.parameters.items() if name in wrapper.parameters]
-                return signature.replace(parameters=kept)
+            taken = wrapper.parameters
+            if not _is_variadic(wrapper) and taken.keys() < signature.parameters.keys():
+                kept = (each for each in signature.parameters.values() if each.name in taken)
+                return signature.replace(parameters=[_with_default(each, taken[each.name]) for each in kept])
         return signature
 
     def _choose_positional(self) -> list[str]:
@@ -54,7 +55,7 @@ class Decorated:
         # A wrapper may change the arguments on their way, so in the end only the outermost must take them.
         for wrappers in (self._wrappers, self._wrappers[:1]):
             for count in (0, required, len(positional)):
-                if all(_takes(wrapper, count, names[count:]) for wrapper in wrappers):
+                if all(_takes(wrapper, names, count) for wrapper in wrappers):
                     return names[:count]
         raise InvalidConfiguration(
             f"a decorator of {self._what} takes ({', '.join(self._wrappers[0].parameters)}), "
@@ -109,9 +110,27 @@ def _own_signature(wrapper: Any) -> Signature:
 def _any_arguments(*args: object, **kwargs: object) -> None: ...
 
 
-def _takes(signature: Signature, count: int, keywords: list[str]) -> bool:
+def _is_variadic(signature: Signature) -> bool:
+    kinds = {each.kind for each in signature.parameters.values()}
+    return not kinds.isdisjoint({Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD})
+
+
+def _with_default(parameter: Parameter, of_wrapper: Parameter) -> Parameter:
+    """Return a parameter as its wrapper takes it, but with the function's annotation."""
+    if of_wrapper.default is Parameter.empty:
+        return parameter
+    return parameter.replace(default=of_wrapper.default, kind=max(parameter.kind, of_wrapper.kind))
+
+
+def _takes(wrapper: Signature, names: list[str], count: int) -> bool:
+    """Return whether a wrapper takes `count` of the arguments by position, and the others by name."""
+    leading = [each.name for each in wrapper.parameters.values() if each.kind is each.POSITIONAL_OR_KEYWORD]
+    # With `(first, *args, **kwargs)`, it will pass `first` on by position, whatever the function calls that.
+    is_shifted = any(name in names and name not in names[at : at + 1] for at, name in enumerate(leading))
+    if is_shifted and _is_variadic(wrapper) and count < len(leading):
+        return False
     try:
-        signature.bind(*range(count), **dict.fromkeys(keywords))
+        wrapper.bind(*range(count), **dict.fromkeys(names[count:]))
     except TypeError:
         return False
     return True

@@ -32,8 +32,8 @@ class Resends:
         call = call_of_thread()
         scope = None if call is None or call.execution is None else call.execution.scope()
         self._sent: SentMessages | None
-        self._origin, self._sent = SENT_BY_WORKER.get() or ("", None)
-        self._is_retry = True
+        self._origin, self._sent, is_first_attempt = SENT_BY_WORKER.get() or ("", None, False)
+        self._is_retry = not is_first_attempt
         self._keys: dict[str, str] = {}
         """The key of each message, by the id that it was given."""
         if call is not None and isinstance(scope, Execution) and not scope.repeatable:

@@ -127,6 +127,11 @@ class RunningStep(msgspec.Struct, frozen=True):
         return self.run.inputs_of(self.call)
 
     @property
+    def is_first_attempt(self) -> bool:
+        """Whether it is certain that the step has not run before."""
+        return self.execution is not None and self.execution.is_first_attempt
+
+    @property
     def run_info(self) -> RunInfo:
         """The run and the attempt, as user code sees them."""
         return self.run.record.info(self.attempt)
