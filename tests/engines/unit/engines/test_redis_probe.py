@@ -6,7 +6,8 @@ from coterie.engines.redis import scripts
 
 
 def commands(script: scripts.Script) -> set[str]:
-    return set(re.findall(r"call\('([A-Z]+)'", script.text))
+    """Return the commands that a script needs. It works without those that it gives to `pcall`."""
+    return set(re.findall(r"\bcall\('([A-Z]+)'", script.text))
 
 
 def test_the_probe_runs_every_command_of_the_other_scripts() -> None:
