@@ -22,6 +22,7 @@ if _sys.platform == "win32":
     raise ImportError("Coterie does not run on Windows natively. Run it in WSL 2, or in a Linux container.")
 
 from ._core.codec import PayloadCodec
+from ._core.codec.conversions import store_as
 from ._core.concurrency.deadlines import deadline, remaining_s
 from ._core.effects import remember
 from ._core.effects.retry import Retry
@@ -92,5 +93,6 @@ __all__ = [
     "sleep",
     "step",
     "step_key",
+    "store_as",
     "uninterrupted",
 ]

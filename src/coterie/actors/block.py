@@ -12,7 +12,7 @@ from typing import Any, ClassVar
 from coterie import NodeConfig
 from coterie._core.cluster.members import EventKind, MemberEvent
 from coterie._core.cluster.membership.block import MembershipBlock
-from coterie._core.codec.values import UNREADABLE
+from coterie._core.codec.hooks import UNREADABLE
 from coterie._core.concurrency.background import Background, cancel_and_wait
 from coterie._core.effects.stalls import StalledWork
 from coterie._core.kernel.channels import Channels

@@ -4,7 +4,7 @@ from collections.abc import Callable
 from typing import Any, TypeVar, Unpack
 
 from coterie import App
-from coterie._core.codec.values import type_name
+from coterie._core.codec.hooks import type_name
 from coterie._core.kernel.declarations import checked_function
 from coterie.errors import InvalidConfiguration
 from coterie.services import ServiceBlock

@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
-from coterie._core.codec.values import UNREADABLE
+from coterie._core.codec.hooks import UNREADABLE
 from coterie._core.ports.store import Check, Entry
 from coterie._core.ranges import checked_delay
 from coterie.errors import InvalidArgument

@@ -8,8 +8,8 @@ from contextlib import contextmanager
 from typing import Any
 
 from coterie._core.cluster.clock import ClusterClock
+from coterie._core.codec.hooks import UNREADABLE
 from coterie._core.codec.payloads import PayloadHook
-from coterie._core.codec.values import UNREADABLE
 from coterie._core.effects.error_registry import ErrorRegistry
 from coterie._core.effects.supervisor import Again, Failed
 from coterie._core.kernel.runtime import Runtime

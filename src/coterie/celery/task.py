@@ -47,7 +47,9 @@ class CeleryTask(TaskDefinition[[CeleryMessage], str]):
         self.presence: Presence = app._presence
         self.pool = EXTERNAL
         self.is_built_in: bool = name.startswith("celery.")
-        self._find_unknown = None
+
+    def _find_unknown_field(self, arguments: bytes, decoded: object) -> None:
+        """The other fields are only for display."""
 
     def _codec_of_arguments(self) -> Codec[Any]:
         return codec_for(_Arguments)
@@ -69,4 +71,4 @@ class CeleryTask(TaskDefinition[[CeleryMessage], str]):
 
     def to_start(self, *args: Any, **options: Any) -> Start:
         # A resent message may have different headers, such as a timestamp, so only its id identifies it.
-        return replace(super().to_start(*args, **options), digest=b"")
+        return replace(super().to_start(*args, **options), lazy_digest=b"")

@@ -5,11 +5,9 @@ from collections.abc import Callable, Mapping
 from typing import TypeForm, Union, cast, get_args, get_origin
 from urllib.parse import urlsplit
 
-from msgspec.inspect import AnyType
-
-from coterie._core.codec.descriptions import parts
+from coterie._core.codec.hooks import type_name
 from coterie._core.codec.payloads import PLAIN_PAYLOADS, PayloadHook, UndecodablePayload
-from coterie._core.codec.values import Codec, codec_for, type_name
+from coterie._core.codec.values import Codec, codec_for
 from coterie._core.kernel.declarations import checked_name
 from coterie._core.ports.log import Record
 from coterie._core.ranges import Range
@@ -60,7 +58,7 @@ class TopicDefinition[E]:
         """Whether this is an external topic or its dead-letter topic. Both bypass the payload codec."""
         self.type: TypeForm[E] = tp
         """The type of the events."""
-        self._codec: Codec[E] = codec_for(tp)
+        self._codec: Codec[E] = codec_for(tp, is_strict=True)
         self._declared_partitions: int = partitions
         self.partitions: int = partitions
         """The current number of partitions. A newer app version, or an external owner, may add more."""
@@ -84,9 +82,6 @@ class TopicDefinition[E]:
             self._listed_types = frozenset(cast("TypedFormat", self.format)._types.codecs)
         self._has_keys: bool = key is not None or bool(at)
         self._native = type(self.format) is MessagePack and not at
-        has_any = any(isinstance(part, AnyType) for part in parts(self._codec.info))
-        self._is_simple: bool = self._native and not self._codec.has_objects and not has_any
-        """Whether validation alone shows that an event is read back equal."""
         self._reads_back: bool = type(self.format) in {Avro, CloudEvents, Json, MessagePack, Protobuf}
         """Whether the format validates an event, by reading what it has written. A subclass may not."""
         members = get_args(tp) if get_origin(tp) is Union else (tp,)

@@ -27,8 +27,8 @@ from msgspec.structs import replace
 
 from coterie import Retry, Transaction
 from coterie._core.codec.annotations import signature_of
+from coterie._core.codec.hooks import UNENCODABLE
 from coterie._core.codec.records import record_decoder
-from coterie._core.codec.values import UNENCODABLE
 from coterie._core.concurrency.synchronous.blocking import Synchronous
 from coterie._core.concurrency.synchronous.misuse import needs_no_node
 from coterie._core.concurrency.synchronous.plain import as_async, is_plain
@@ -252,8 +252,8 @@ class BaseTopic[E](TopicDefinition[E]):
         """Encode an event as a Log record; raise `InvalidArgument` if it is not of the topic's type."""
         try:
             own: Mapping[str, str] = {}
-            if self._is_simple:
-                value = self._codec.encode_valid(event)
+            if self._native:
+                value = self._codec.encode(event)
             else:
                 checked = self._checked(event)
                 if checked is None and self.at:
@@ -283,12 +283,12 @@ class BaseTopic[E](TopicDefinition[E]):
             except InvalidArgument, InvalidConfiguration:
                 if not is_fed:  # A type that the app only reads need not be able to write the schema.
                     raise
-        return self._codec.encode_valid(event), dict([WITHOUT_REGISTRY])
+        return self._codec.encode(event), dict([WITHOUT_REGISTRY])
 
     def _check_format(self, event: E) -> None:
         """Raise now what the format would raise later, unless that takes a registry or a custom format."""
         offline = self.format._local if self.format.uses_registry else self.format
-        if self._is_simple or not self._reads_back or offline is None or (event is None and self.at):
+        if self._native or not self._reads_back or offline is None or (event is None and self.at):
             return
         offline.encode(self._codec, self._checked(event))
 
@@ -502,7 +502,7 @@ class _StagedEvent(msgspec.Struct, frozen=True):
     def serialize(self, authorize: Authorize) -> Serialized:
         topic = self.topic
         try:
-            value = topic._codec.encode_valid(self.value)
+            value = topic._codec.encode(self.value)
             topic._check_format(self.value)
         except UNENCODABLE as error:
             raise InvalidArgument(f"an event of the topic {topic.name!r}: {error}") from error

@@ -21,7 +21,7 @@ from msgspec import UNSET, inspect, to_builtins
 
 from coterie import StrongMap
 from coterie._core.codec.descriptions import DICTS, LISTS, fields_of, is_model
-from coterie._core.codec.values import encode_hook
+from coterie._core.codec.hooks import encode_hook
 from coterie._core.concurrency.synchronous.blocking import blocking
 from coterie._core.maps.binding import binding_of
 from coterie._core.node.target import load_app

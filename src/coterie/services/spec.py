@@ -7,32 +7,22 @@ import re
 from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Callable, Iterable
 from itertools import compress
 from operator import attrgetter
+from types import GenericAlias
 from typing import Any, get_args, get_origin, get_type_hints
 
 import msgspec
 
 from coterie._core.codec.annotations import signature_of, unaliased
 from coterie._core.codec.descriptions import decodable, fields_of, parts
-from coterie._core.codec.digests import canonical_digest
+from coterie._core.codec.digests import canonical_digest, is_default
+from coterie._core.codec.hooks import UNENCODABLE, UNREADABLE, Buffer, type_name
 from coterie._core.codec.immutable import is_immutable
-from coterie._core.codec.local_times import offset_check
-from coterie._core.codec.losses import loss_check
+from coterie._core.codec.tags import as_plain_data, combined, parts_of
 from coterie._core.codec.unknown import Find, field_finder
-from coterie._core.codec.values import (
-    ENCODER,
-    UNENCODABLE,
-    UNREADABLE,
-    Buffer,
-    Codec,
-    codec_for,
-    encoder_for,
-    received_hook,
-    refuse_loss,
-    type_name,
-)
+from coterie._core.codec.values import Codec, codec_for
 from coterie._core.concurrency.synchronous.plain import is_plain
 from coterie._core.kernel.remote_methods import method_in
-from coterie.errors import InvalidArgument, InvalidConfiguration, NotFound, RemoteError
+from coterie.errors import InvalidArgument, InvalidConfiguration, NotFound, RemoteError, TooLarge
 
 from .methods import method_of, substituted, typevars_of
 from .resilience import Policy, Priority, QueueConfig
@@ -40,8 +30,6 @@ from .resilience.limiter import check_limit
 
 _STREAMS = (AsyncIterator, AsyncIterable, AsyncGenerator)
 _astuple = msgspec.structs.astuple
-_encode = ENCODER.encode
-_split = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 
 _DIGEST_BYTES = 20
 _SCALARS = (
@@ -100,17 +88,15 @@ class MethodSpec(msgspec.Struct, frozen=True, kw_only=True, eq=False):
     doc: str
     arguments_json: Codec[Any]
     """The codec of a Struct that holds the method's arguments, with one field for each parameter."""
-    may_lose_offset: Callable[[bytes], object] | None
-    """See `offset_check`."""
     result: Codec[Any]
 
     target: str
     """The name by which the method is called: `Service.method`."""
-    encode_arguments: Callable[[tuple[object, ...]], bytes] = _encode
-    may_lose: Callable[[], object] | None = None
-    """Returns whether the arguments must be checked for data that encoding would silently drop."""
-    targets: dict[object, str] = msgspec.field(default_factory=dict)
-    """Caches wire names such as `Shop.buy(order)`, by the count of positional arguments and the keywords."""
+    targets: dict[object, tuple[str, Codec[Any]]] = msgspec.field(default_factory=dict)
+    """Caches wire names such as `Shop.buy(order)`, each with the codec of its arguments.
+
+    The key is the count of positional arguments, and the keywords.
+    """
     idempotent: bool = False
     """Whether the method can be called again without harm (`@idempotent`)."""
     priority: Priority = 1
@@ -159,23 +145,17 @@ class MethodSpec(msgspec.Struct, frozen=True, kw_only=True, eq=False):
         if kwargs:
             given = (given, *kwargs)
             args = (*args, *kwargs.values())
-        may_lose = self.may_lose
         try:
-            target = self.targets[given]
+            target, codec = self.targets[given]
         except KeyError:
-            target = self._target(args, given)
-        if may_lose is not None and may_lose():
-            self._refuse_losses(target, args)
+            target, codec = self._target(args, given)
         try:
-            encoded = self.encode_arguments(args)
+            return target, codec.encode(args)
         except UNENCODABLE as error:
-            raise self._unsendable(target, args) or InvalidArgument(f"{self.target}: {error}") from error
-        if self.may_lose_offset is not None and self.may_lose_offset(encoded):
-            self._refuse_losses(target, args)
-        return target, encoded
+            raise self._unsendable(target, args, error) from error
 
-    def _target(self, args: tuple[object, ...], given: Any) -> str:
-        """Build and cache a call's wire name. Raises `InvalidArgument` unless it matches the signature."""
+    def _target(self, args: tuple[object, ...], given: Any) -> tuple[str, Codec[Any]]:
+        """Build a call's entry in `targets`. Raises `InvalidArgument` unless it matches the signature."""
         count, *names = given if isinstance(given, tuple) else (given,)
         try:
             self.arguments_json.type(*args[:count], **dict(zip(names, args[count:], strict=True)))
@@ -185,8 +165,13 @@ class MethodSpec(msgspec.Struct, frozen=True, kw_only=True, eq=False):
         target = self.target
         if names:
             target += f"({','.join(names)}){self._fields(names)}"
-        self.targets[given] = target
-        return target
+        self.targets[given] = target, self._codec_of(names)
+        return self.targets[given]
+
+    def _codec_of(self, names: Iterable[str]) -> Codec[Any]:
+        """Return the codec for a tuple of the arguments of these parameters."""
+        types = {parameter.name: parameter.type for parameter in self.parameters}
+        return codec_for(GenericAlias(tuple, tuple(types[name] for name in names)))
 
     def _fields(self, given: Iterable[str]) -> str:
         """Return `#` and a digest of the field names in the `given` parameters' types, or "" if none."""
@@ -197,22 +182,19 @@ class MethodSpec(msgspec.Struct, frozen=True, kw_only=True, eq=False):
             return f"#{hashlib.blake2b(' '.join(names).encode(), digest_size=3).hexdigest()}"
         return ""
 
-    def _refuse_losses(self, target: str, args: tuple[object, ...]) -> None:
-        types = {field.name: field.type for field in fields_of(self.arguments_json.info)}
-        for name, value in zip(names_in(target), args, strict=True):
-            try:
-                refuse_loss(value, types[name])
-            except TypeError as problem:
-                raise InvalidArgument(f"{self.target}: parameter `{name}`: {problem}") from None
-
-    def _unsendable(self, target: str, args: tuple[object, ...]) -> InvalidArgument | None:
+    def _unsendable(self, target: str, args: tuple[object, ...], error: Exception) -> InvalidArgument:
         """Return the error that names the argument that cannot be encoded."""
+        if isinstance(error, TooLarge):
+            return TooLarge(f"{self.target}: {error.message}", hint=error.hint)
+        if isinstance(error, InvalidArgument):
+            return self.bad_argument(target, str(error.__cause__))
+        types = {parameter.name: parameter.type for parameter in self.parameters}
         for name, value in zip(names_in(target), args, strict=True):
             try:
-                _encode(value)
+                codec_for(types[name]).encode(value)
             except UNENCODABLE as problem:
                 return InvalidArgument(f"{self.target}: parameter `{name}`: {problem}")
-        return None
+        return InvalidArgument(f"{self.target}: {error}")
 
     def decoder(self, target: str) -> Callable[[Buffer], tuple[object, ...]]:
         """Return a function that decodes the body of a request for `target` into positional arguments.
@@ -226,7 +208,9 @@ class MethodSpec(msgspec.Struct, frozen=True, kw_only=True, eq=False):
         kept = [not name.endswith("=") or name[:-1] in parameters for name in written]
         if not all(kept):
             read_kept = self.decoder(with_names(target, compress(given, kept)))
-            return lambda body: read_kept(_encode([*compress(_split(body), kept)]))
+            return lambda body: read_kept(
+                combined([*compress(parts_of(body, list[msgspec.Raw]), kept)], list)
+            )
         missing = [p.name for p in self.parameters if p.required and p.name not in given]
         if missing or len(set(given)) < len(given) or not parameters.keys() >= set(given):
             known = ", ".join(p.name if p.required else f"{p.name}=..." for p in self.parameters)
@@ -234,13 +218,11 @@ class MethodSpec(msgspec.Struct, frozen=True, kw_only=True, eq=False):
                 f"this node cannot accept the call {self.target}({', '.join(given)})",
                 hint=f"this version of the program has {self.target}({known})",
             )
-        types: Any = tuple[tuple(parameters[name].type for name in given)] if given else tuple[()]  # type: ignore[misc]
-        read: Callable[[Buffer], tuple[object, ...]] = msgspec.msgpack.Decoder(
-            decodable(types), dec_hook=received_hook
-        ).decode
+        codec = self._codec_of(given)
+        read: Callable[[Buffer], tuple[object, ...]] = codec.read
         if not target.endswith(self._fields(given)):
             ignored = target.partition(")")[2].partition("?")[2].split(",")
-            read = self._strict(read, field_finder(codec_for(types).info, ignored=ignored))
+            read = self._strict(read, field_finder(codec.info, ignored=ignored))
         if given == tuple(parameters):
             return read
         fields: list[Any] = [(name, parameters[name].type) for name in given]
@@ -263,7 +245,7 @@ class MethodSpec(msgspec.Struct, frozen=True, kw_only=True, eq=False):
 
         def read_known(body: Buffer) -> tuple[object, ...]:
             arguments = read(body)
-            found = find(msgspec.msgpack.decode(body))
+            found = find(as_plain_data(body))
             if found:
                 raise NotFound(
                     f"an argument of {self.target} has a field {found[1]!r}, which this version does not "
@@ -276,7 +258,9 @@ class MethodSpec(msgspec.Struct, frozen=True, kw_only=True, eq=False):
     def given(self, arguments: tuple[object, ...]) -> dict[str, object]:
         """Return the arguments by name, without those that have their default."""
         pairs = zip(self.parameters, arguments, strict=True)
-        return {each.name: value for each, value in pairs if each.required or value != each.default}
+        return {
+            each.name: value for each, value in pairs if each.required or not is_default(value, each.default)
+        }
 
     @property
     def is_harmless(self) -> bool:
@@ -446,9 +430,6 @@ def describe_method(
             streaming=streaming,
             doc=inspect.getdoc(function) or "",
             arguments_json=codec,
-            encode_arguments=encoder_for(codec.info),
-            may_lose=loss_check([field.type for field in codec.info.fields]),
-            may_lose_offset=offset_check(codec.info),
             result=codec_for(returns),
             idempotent=mark is not None,
             keeps_replies=mark in {"kept", "repeatable"},

@@ -9,6 +9,7 @@ from typing import Any, NoReturn
 import msgspec
 
 from coterie._core.cluster.membership import MembershipBlock
+from coterie._core.codec import as_plain_data
 from coterie._core.concurrency.background import cancel_and_wait
 from coterie._core.maps.deadlines import without_deadline
 from coterie._core.node import App
@@ -270,6 +271,6 @@ class _Trial(Cluster):
         entries = await read_all(self._engine.store, prefix)
         hook = self.app._payload_hook
         return {
-            each.key[len(prefix) :]: msgspec.msgpack.decode(hook.decode(without_deadline(each.value)))
+            each.key[len(prefix) :]: as_plain_data(hook.decode(without_deadline(each.value)))
             for each in entries
         }

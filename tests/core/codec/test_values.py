@@ -104,7 +104,6 @@ def test_an_instance_whose_fields_hold_something_else_is_refused(tp: Any, value:
         (Box | None, Box([1], Order(3))),
         (Place, Place(3)),
         (Model, Model(name="a")),
-        (Box, Box(2**70)),  # That it cannot be encoded is for `encode` to say.
     ],
 )
 def test_an_instance_that_is_valid_is_returned_as_it_is(tp: Any, value: Any) -> None:
@@ -156,6 +155,6 @@ class Page[T](msgspec.Struct):
 
 def test_a_generic_struct_can_be_encoded() -> None:
     codec = codec_for(Page[int])
-    assert codec.decode(codec.encode_valid(Page([1]))) == codec.decode_json(codec.encode_json(Page([1])))
+    assert codec.decode(codec.encode(Page([1]))) == codec.decode_json(codec.encode_json(Page([1])))
     with pytest.raises(InvalidArgument):
         codec.decode(codec.encode(Page(["one"])))

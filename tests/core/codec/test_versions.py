@@ -216,13 +216,13 @@ class Trip(pydantic.BaseModel):
         (
             Trip,
             {"by": {"kind": "ship", "name": "a", "x": 1}},
-            Trip(by=Truck(name="a")),
+            Trip(by=Truck(kind="truck", name="a")),
             {"by": {"kind": "truck", "name": "a"}},
         ),
         (
             Trip,
             {"by": {"kind": "ship", "name": "a", "x": 1}},
-            Trip(by=Ship(name="b")),
+            Trip(by=Ship(kind="ship", name="b")),
             {"by": {"kind": "ship", "name": "b", "x": 1}},
         ),
         (dict[str, int], {"a": 1, "b": 2}, {"a": 2}, {"a": 2}),
@@ -232,7 +232,7 @@ def test_an_object_of_another_class_inherits_no_unknown_fields(
     tp: Any, stored: Any, new: Any, result: Any
 ) -> None:
     written = msgspec.msgpack.decode(
-        UnknownFields(Codec(tp)).keep(msgspec.msgpack.encode(stored), Codec(Any).encode(new))
+        UnknownFields(Codec(tp)).keep(msgspec.msgpack.encode(stored), Codec(tp).encode(new))
     )
     assert written == result
 

@@ -358,18 +358,27 @@ async def test_a_replay_sees_caught_errors_tokens_and_results_as_they_were() -> 
 
 
 @virtual
-async def test_a_step_is_refused_if_its_method_does_not_name_the_type_of_its_result() -> None:
+async def test_a_step_gets_the_type_of_its_result_from_the_owner_of_its_method() -> None:
     app = App("types")
     orders = app.map("orders", Order)
 
+    @app.task
+    async def create() -> Order:
+        return Order()
+
     @app.workflow
-    async def untyped() -> None:
-        await step(orders.get, "it")
+    async def typed() -> list[Order | None]:
+        many = await step(orders.get_many, ["it"])
+        return [
+            await step(orders.get, "it"),
+            await step(orders.get, "no"),
+            many["it"],
+            await step(create.run),
+        ]
 
     async with Cluster(app, nodes=1):
         await orders.put("it", Order())
-        with pytest.raises(Parked, match="its Order would be decoded as a different value"):
-            await untyped()
+        assert await typed() == [Order(), None, Order(), Order()]
 
 
 def putting(maps: dict[str, StrongMap[int]], name: str) -> Callable[[str, int], Awaitable[None]]:

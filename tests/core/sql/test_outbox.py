@@ -214,7 +214,11 @@ async def test_bad_input_is_refused_before_any_sql(urls: Urls) -> None:
     async with shop.running(), shop.session() as call:
         for arguments, error, message in (
             (("start", shop.note, 7), InvalidArgument, "Expected `str`"),
-            (("start", shop.note, shop), InvalidArgument, "Orders cannot be sent or stored$"),
+            (
+                ("start", shop.note, shop),
+                InvalidArgument,
+                "Orders cannot be sent or stored; pass plain values",
+            ),
             (("start", shop.note, "x" * 2**26), TooLarge, "the limit is 64"),
             (("start", print), InvalidArgument, "a task or a workflow"),
         ):

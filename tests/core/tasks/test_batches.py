@@ -183,7 +183,7 @@ async def test_invalid_batch_calls_are_explained() -> None:
         (3, {}, "a list or a generator"),
         ([1], {"chunk": 0}, "1 to 5,000 inputs"),
         ([1], {"id": ""}, "the id of a batch"),
-        ([1, "two"], {"chunk": 2}, r"Expected `int`, got `str` - at `\$.inputs\[1\]`"),
+        ([1, "two"], {"chunk": 2}, "input 1 cannot be stored: .* Expected `int`, got `str`"),
         ([1, object()], {"chunk": 2}, "input 1 cannot be stored"),
     ):
         with pytest.raises(InvalidArgument, match=message):

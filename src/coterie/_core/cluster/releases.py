@@ -10,6 +10,7 @@ from itertools import count
 
 from ..errors import InvalidConfiguration
 from ..kernel.runtime import Runtime
+from ..ports.releases import OlderNodes
 from ..ports.store import Entry
 from ..storage.reading import read_all
 from ..storage.versions import release_of
@@ -19,6 +20,7 @@ from .members import Member, MemberView, decode_member, members_prefix
 type ReadEntries = Callable[[str], Awaitable[list[Entry]]]
 """Returns the entries below a prefix."""
 
+_UPGRADE_POLL_S = 2.0
 _EXPIRY_WAIT_S = 40
 """How long the record of a killed node is awaited. The default lease lasts 30 s."""
 
@@ -42,6 +44,30 @@ async def all_nodes_understand(runtime: Runtime, release: str) -> bool:
 def understands(member: Member, release: str) -> bool:
     """Return whether a node runs `release` or a later one."""
     return release_of(member.version) >= release_of(release)
+
+
+def is_older(member: Member) -> bool:
+    """Return whether a node runs an earlier release than this process."""
+    return not understands(member, __version__)
+
+
+class OlderNodesOfClient:
+    """Tells a process that is no member whether older nodes run. It looks again only while they do."""
+
+    def __init__(self, runtime: Runtime) -> None:
+        self._runtime = runtime
+        self._are_running = False
+        runtime.bindings[OlderNodes] = OlderNodes(lambda: self._are_running)
+
+    async def look(self) -> None:
+        """Read the members."""
+        self._are_running = not await all_nodes_understand(self._runtime, __version__)
+
+    async def follow(self) -> None:
+        """Return once the upgrade is finished."""
+        while self._are_running:
+            await asyncio.sleep(_UPGRADE_POLL_S)
+            await self.look()
 
 
 def is_too_old(member: Member) -> bool:

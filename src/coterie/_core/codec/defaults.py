@@ -86,11 +86,12 @@ def _struct_without_defaults(cls: type) -> tuple[type[msgspec.Struct], set[str],
     # With `eq=False`, instances are hashable and can be dict keys.
     twin = msgspec.defstruct(cls.__name__, names, eq=False, **form)
     nested = [at for at, name in enumerate(names) if name not in fields or may_omit(fields[name].type)]
-    never_none = [at for at, name in enumerate(names) if name in fields and _has_wrong_none(fields[name])]
+    never_none = [at for at, name in enumerate(names) if name in fields and has_wrong_none(fields[name])]
     return twin, set(names), nested, [] if form.get("array_like") else never_none
 
 
-def _has_wrong_none(field: inspect.Field) -> bool:
+def has_wrong_none(field: inspect.Field) -> bool:
+    """Return whether a field defaults to None, although its type does not allow that."""
     choices = getattr(field.type, "types", [field.type])
     return field.default is None and not any(
         isinstance(each, (inspect.NoneType, inspect.AnyType)) for each in choices

@@ -13,6 +13,7 @@ from msgspec import Meta, inspect
 lazy from pydantic import AliasPath, BaseModel
 
 from .annotations import unaliased, with_types
+from .conversions import Portable
 from .foreign import unfrozen
 
 TYPE_KEY = "$type"
@@ -25,26 +26,6 @@ _LIMITS = ("gt", "ge", "lt", "le", "multiple_of", "min_length", "max_length")
 _DESCRIPTIONS = (inspect.Type, inspect.Field)
 _NO_TYPES = {"cls", "default", "default_factory"}
 """The attributes of a type description that hold application objects rather than nested descriptions."""
-
-
-class Portable:
-    """Base for Coterie's own classes whose instances are sent and stored as values of a standard type."""
-
-    __slots__ = ()
-
-    def __portable__(self) -> object:
-        """Return the standard value that represents this object."""
-        raise NotImplementedError
-
-    @classmethod
-    def __portable_type__(cls) -> Any:
-        """Return the type of the value that `__portable__` returns."""
-        raise NotImplementedError
-
-    @classmethod
-    def __from_portable__(cls, plain: Any) -> object:
-        """Rebuild an instance from a value that `__portable__` returned."""
-        raise NotImplementedError
 
 
 class Choice(type):
@@ -152,13 +133,6 @@ def _kind_of_date(cls: object) -> type[inspect.Type] | None:
     return _DATES.get(standard.__name__)
 
 
-def portable_type(tp: object) -> Any:
-    """Return the standard type that represents `tp`, or None if `tp` is not `Portable`."""
-    if isinstance(tp, type) and issubclass(tp, Portable):
-        return tp.__portable_type__()
-    return None
-
-
 def is_model(cls: object) -> bool:
     """Return whether `cls` is a pydantic model."""
     return isinstance(cls, type) and _is_model_class(cls)
@@ -190,16 +164,6 @@ def parts(info: object, *, in_models: bool = False) -> Iterator[Any]:
                 if is_model(model):
                     pending.append(_model_fields(model))
             pending += [getattr(part, name) for name in part.__struct_fields__[::-1] if name not in _NO_TYPES]
-
-
-def nests_freely(info: inspect.Type) -> bool:
-    """Return whether values of a type can nest to any depth: it contains `Any`, a model, or itself."""
-    return any(
-        isinstance(part, inspect.AnyType)
-        or is_model(getattr(part, "cls", None))
-        or any(inner is part for inner in parts(getattr(part, "fields", ())))
-        for part in parts(info)
-    )
 
 
 def fingerprint(info: inspect.Type) -> int:

@@ -6,6 +6,7 @@ They also stay the same when the application adds a field with a default.
 import dataclasses
 import hashlib
 import inspect
+from collections import deque
 from collections.abc import Callable, Iterable
 from contextvars import ContextVar
 from functools import lru_cache, partial
@@ -28,8 +29,8 @@ from .columns import (
 )
 from .descriptions import is_model
 from .foreign import scalar_type, to_scalar
+from .hooks import ENCODER, encode_hook
 from .unknown import field_place
-from .values import ENCODER, encode_hook
 
 _ONLY_STR = frozenset({str})
 _canonical = msgspec.msgpack.Encoder(enc_hook=encode_hook, order="deterministic").encode
@@ -64,6 +65,14 @@ def _digest(data: object, size: int) -> bytes:
     return hashlib.blake2b(_canonical(data), digest_size=size).digest()
 
 
+def is_default(value: object, default: object) -> bool:
+    """Return whether an argument equals the default of its parameter. An array never does."""
+    if default is inspect.Parameter.empty:
+        return False
+    is_equal: Any = value == default
+    return getattr(is_equal, "ndim", 0) == 0 and bool(is_equal)
+
+
 def text_digest(text: str) -> str:
     """Return 32 hexadecimal digits that stand for `text` in a stored key."""
     return hashlib.blake2b(text.encode(), digest_size=16).hexdigest()
@@ -94,6 +103,8 @@ def _reducer_of(cls: Any) -> Replacer | None:
         return partial(_reduce_sequences, may_stay=cls is list)
     if issubclass(cls, (set, frozenset)):
         return _reduce_sets
+    if cls is deque:
+        return _reduce_deques
     return None
 
 
@@ -102,6 +113,14 @@ def _reduce_sequences(sequences: Column, *, may_stay: bool) -> Column | None:
     if items is None and may_stay:
         return None
     return list(map(list, regrouped(items or flattened(sequences), sequences)))
+
+
+def _reduce_deques(deques: Column) -> Column | None:
+    try:
+        _canonical(deques)
+    except TypeError:  # A mapping inside has keys that the encoder cannot sort.
+        return _reduce_sequences(deques, may_stay=False)
+    return None  # Stored digests cover the items as they are.
 
 
 def _reduce_sets(sets: Column) -> Column:

@@ -3,11 +3,19 @@
 No library is imported here. An application that has such a value has already imported its library.
 """
 
+import ipaddress
 import sys
+from fractions import Fraction
 from pathlib import PurePath
 from typing import Any
 
 ORM_HINT = "instead of an ORM object, pass or return its primary key"
+
+PARSED_FROM_TEXT = (
+    *(Fraction, complex, ipaddress.IPv4Address, ipaddress.IPv4Interface, ipaddress.IPv4Network),
+    *(ipaddress.IPv6Address, ipaddress.IPv6Interface, ipaddress.IPv6Network),
+)
+"""The standard classes whose constructor reverses `str`."""
 
 _NUMPY_KINDS: dict[str, type] = {"b": bool, "i": int, "u": int, "f": float, "S": bytes, "U": str}
 """The standard types of numpy's scalars, by `dtype.kind`. Times would lose their unit."""
@@ -48,17 +56,6 @@ def to_scalar(value: Any) -> object:
         _, state = value.__reduce_ex__(4)  # As for pickle, which keeps the zone and the fold.
         return standard(*state)
     return str(value) if isinstance(value, PurePath) else value.item()
-
-
-def without_numpy(value: object) -> object:
-    """Replace numpy's scalars by standard values, also inside lists, tuples and dicts."""
-    if isinstance(value, (dict, frozendict)):
-        return {key: without_numpy(held) for key, held in value.items()}
-    if isinstance(value, (list, tuple)):
-        return [without_numpy(held) for held in value]
-    if scalar_type(type(value)) and not isinstance(value, PurePath):
-        return to_scalar(value)
-    return value
 
 
 def is_orm_class(cls: object) -> bool:

@@ -6,64 +6,127 @@ were not set.
 
 import dataclasses
 from collections import deque
-from collections.abc import Callable, Iterator
-from datetime import datetime
+from collections.abc import Callable
 from functools import lru_cache
-from itertools import zip_longest
-from typing import Any, TypeGuard
+from typing import Any
 
 import msgspec
 lazy from pydantic import BaseModel
 
-from .columns import PLAIN
-from .descriptions import UNSET_KEY, is_model
+from .descriptions import UNSET_KEY, fields_of, is_model, names_in_data
+from .differences import find_difference
+from .hooks import ENCODER
 from .immutable import ATOMS
+from .screening import check_depth
+from .shapes import check_shape
+from .untyped import write_any, write_unchecked
+from .walks import Check, Walk
 
 _ROOT_KEY = "__root__"
 """The key for the data of a model that is not dumped as a mapping, such as a `RootModel` of a list."""
 _SEQUENCES = (list, tuple, set, frozenset, deque)
 _CONTAINERS = (list, tuple, deque, dict, frozendict)
-"""The containers that `_walk` enters."""
+"""The containers that `_models_in` enters."""
 _decode_unset = msgspec.json.Decoder(dict[str, list[str]]).decode
 
+_PLAIN_SCALARS = "any none bool int float decimal str bytes uuid enum literal date time datetime timedelta"
+_PLAIN_SCHEMAS = {
+    **dict.fromkeys((*_PLAIN_SCALARS.split(), "model-fields"), ()),
+    **dict.fromkeys(("definitions", "model", "model-field", "default", "nullable"), ("schema",)),
+    **dict.fromkeys(("list", "set", "frozenset", "tuple"), ("items_schema",)),
+    "dict": ("keys_schema", "values_schema"),
+}
+"""The kinds of pydantic's schemas that only check a value, with the names of their parts."""
+_OWN_CODE = (
+    *("serialization", "serialization_exclude", "serialization_exclude_if", "post_init", "custom_init"),
+    *("strip_whitespace", "to_lower", "to_upper", "root_model", "extras_schema", "on_error"),
+)
+_PLAIN_CONFIG = {
+    *("title", "strict", "validate_by_name", "validate_by_alias", "serialize_by_alias", "from_attributes"),
+    *("extra_fields_behavior", "validate_default", "hide_input_in_errors", "revalidate_instances"),
+}
 
-def dump_model(model: BaseModel, encode: Callable[[object], bytes]) -> object:
-    """Return the data to encode for a model. Raise `TypeError` if a reader would build a different model."""
+
+def is_plain_model(cls: Any) -> bool:
+    """Return whether a model holds only its fields, and its validation can reject but not change them."""
+    cls.model_rebuild(raise_errors=False)
+    schema = cls.__pydantic_core_schema__
+    pending = [schema, *schema.get("definitions", ())]
+    while pending:
+        part = pending.pop()
+        if part["type"] == "definition-ref" and "serialization" not in part:
+            continue
+        if part["type"] not in _PLAIN_SCHEMAS or any(map(part.get, _OWN_CODE)):
+            return False
+        if part["type"] == "model" and not _has_plain_fields(part["cls"], part.get("config", {})):
+            return False
+        for inner in filter(None, map(part.get, _PLAIN_SCHEMAS[part["type"]])):
+            pending += inner if isinstance(inner, list) else [inner]
+        pending += part.get("fields", {}).values()
+    return True
+
+
+def _has_plain_fields(cls: Any, config: dict[str, object]) -> bool:
+    if not config.keys() <= _PLAIN_CONFIG or config.get("extra_fields_behavior") == "allow":
+        return False
+    names = (names_in_data(cls, name) for name in cls.model_fields)
+    are_described = len(fields_of(msgspec.inspect.CustomType(cls))) == len(cls.model_fields)
+    return (
+        are_described and config.get("validate_by_alias", True) is True and all(w in r[:1] for r, w in names)
+    )
+
+
+def with_unset_fields(data: object, model: BaseModel) -> object:
+    """Return the data of a model, with the key that lists the fields which were not set, if there are any."""
     unset = {}
     for path, part in _models_in(model):
         if names := type(part).__pydantic_fields__.keys() - part.__pydantic_fields_set__:
             unset[path] = sorted(names)
-    changed = None
-    # A model may reject its own defaults as input, as with `name: str = None`. In that case, try again
-    # without the unset fields.
-    for exclude_unset in (False, True):
-        data: object = model.model_dump(by_alias=True, round_trip=True, exclude_unset=exclude_unset)
-        if unset:
-            fields = data if isinstance(data, dict) else {_ROOT_KEY: data}
-            data = {**fields, UNSET_KEY: msgspec.json.encode(unset).decode()}
-        encoded = encode(data)
+    if not unset:
+        return data
+    fields = data if isinstance(data, dict) else {_ROOT_KEY: data}
+    return {**fields, UNSET_KEY: msgspec.json.encode(unset).decode()}
+
+
+def dump_model(cls: type[BaseModel], model: BaseModel, walk: Walk, depth: int) -> object:
+    """Return the data of any model, from which a reader of `cls` builds the same one. Raises `TypeError`."""
+    walk.spend(check_shape(model), depth)
+    difference = data = None
+    # A model may reject its own defaults as input, as with `name: str = None`. Then its unset fields are left
+    # out. And where its annotation does not identify the type of a value, that needs a tag.
+    for exclude_unset, needs_tags in ((False, False), (True, False), (False, True), (True, True)):
+        dump = model.model_dump(by_alias=True, round_trip=True, exclude_unset=exclude_unset)
+        if not needs_tags:
+            data = with_unset_fields(write_unchecked(dump), model)
+            arrived = _through_msgpack(data)
+        else:
+            arrived = with_unset_fields(dump, model)
         try:
-            copy = load_model(type(model), msgspec.msgpack.decode(encoded))
+            found = find_difference(model, load_model(cls, arrived))
         except ValueError:
             continue
-        if _is_exact_copy(model, copy):
-            return data
-        pairs = zip_longest(_walk(model), _walk(copy), fillvalue=("", ...))
-        changed_paths = (
-            sent_path or copy_path
-            for (sent_path, sent_part), (copy_path, copy_part) in pairs
-            if sent_path != copy_path or not _same(sent_part, copy_part)
-        )
-        changed = next(changed_paths, None)
-        if changed is None:
-            return data
-    if changed is not None:
-        raise TypeError(
-            f"`{type(model).__name__}{changed}` would not arrive as it was sent: it may be private, excluded,"
-            " changed by a validator, or of a type that its annotation does not identify"
-        )
-    # The model is invalid. Send it anyway, so that the reader reports the validation error.
-    return model.model_dump(by_alias=True, round_trip=True)
+        if found is None:
+            return _with_tags(arrived, walk, depth) if needs_tags else data
+        difference = found
+    if difference is not None:
+        raise TypeError(difference.explain())
+    walk.require(Check.DECODE)  # The model is invalid, which the reader explains best.
+    return data
+
+
+def _through_msgpack(data: object) -> object:
+    encoded = ENCODER.encode(data)
+    check_depth(encoded)
+    return msgspec.msgpack.decode(encoded)
+
+
+def _with_tags(dump: object, walk: Walk, depth: int) -> object:
+    walk.require(Check.COMPARE)
+    walk.is_in_model = walk.is_in_dump = True
+    try:
+        return write_any(dump, walk, depth)
+    finally:
+        walk.is_in_model = walk.is_in_dump = False
 
 
 def load_model(cls: type[BaseModel], data: object) -> BaseModel:
@@ -116,10 +179,6 @@ def _with_bytes_of(as_json: Any, data: object) -> object:
     return as_json
 
 
-def _is_instance(value: object) -> TypeGuard[BaseModel]:
-    return is_model(type(value))
-
-
 @lru_cache(maxsize=1024)
 def _reader_of_fields(cls: Any) -> Callable[[Any], dict[str, object]] | None:
     """Return the function that gives all that a model or a dataclass holds. None for any other class."""
@@ -141,7 +200,7 @@ def _held_by_model(model: BaseModel) -> dict[str, object]:
 
 
 def _models_in(value: Any, path: str = "") -> list[tuple[str, BaseModel]]:
-    """Return the models among what `_walk` yields, without visiting plain values."""
+    """Return the models in a value, each with its path."""
     cls: Any = type(value)
     found = []
     if (read := _reader_of_fields(cls)) is not None:
@@ -155,53 +214,3 @@ def _models_in(value: Any, path: str = "") -> list[tuple[str, BaseModel]]:
             if type(held) not in ATOMS:
                 found += _models_in(held, f"{path}[{index}]")
     return found
-
-
-def _is_exact_copy(sent: Any, copy: Any) -> bool:
-    """Return whether two values have the same classes and parts. If so, `_walk` need not compare them."""
-    if type(sent) is not type(copy):
-        return False
-    cls: Any = type(sent)
-    if (read := _reader_of_fields(cls)) is not None:
-        if read is _held_by_model and sent.__pydantic_fields_set__ != copy.__pydantic_fields_set__:
-            return False
-        sent, copy, cls = read(sent), read(copy), dict
-    if cls is dict:
-        if list(sent) != list(copy):
-            return False
-        sent, copy = sent.values(), copy.values()
-    elif cls is not list and cls is not tuple:
-        return not isinstance(sent, _CONTAINERS) and _same(sent, copy)
-    if len(sent) != len(copy):
-        return False
-    for one, other in zip(sent, copy):  # noqa: B905 - `strict` would double the time of this loop
-        if not (one == other if type(one) in PLAIN and type(other) in PLAIN else _is_exact_copy(one, other)):
-            return False
-    return True
-
-
-def _walk(value: Any, path: str = "") -> Iterator[tuple[str, object]]:
-    """Yield each model and plain value in `value` with its path. For a dataclass, yield its class."""
-    cls: Any = type(value)
-    if (read := _reader_of_fields(cls)) is not None:
-        yield path, value if read is _held_by_model else cls
-        for name, held in read(value).items():
-            yield from _walk(held, f"{path}.{name}")
-    elif isinstance(value, (dict, frozendict)):
-        for index, (key, held) in enumerate(value.items()):
-            yield f"{path}[{index}]", key
-            yield from _walk(held, f"{path}[{index}]")
-    elif isinstance(value, (list, tuple, deque)):
-        for index, held in enumerate(value):
-            yield from _walk(held, f"{path}[{index}]")
-    else:
-        yield path, value
-
-
-def _same(sent: object, arrived: object) -> bool:
-    if _is_instance(sent) and _is_instance(arrived):
-        return type(sent) is type(arrived) and sent.model_fields_set == arrived.model_fields_set
-    if isinstance(sent, datetime) and isinstance(arrived, datetime) and sent.tzinfo and arrived.tzinfo:
-        # `==` is false during the hour that repeats when daylight saving time ends.
-        return sent.timestamp() == arrived.timestamp()
-    return sent == arrived or (sent != sent and arrived != arrived)  # noqa: PLR0124 - NaN is unequal to itself

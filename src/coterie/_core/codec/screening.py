@@ -8,7 +8,7 @@ steps to build (Crosby and Wallach, "Denial of Service via Algorithmic Complexit
 from collections import defaultdict
 from collections.abc import Callable
 from contextlib import suppress
-from functools import cached_property, lru_cache
+from functools import cached_property
 from itertools import compress
 from typing import Any
 from uuid import UUID
@@ -16,9 +16,9 @@ from uuid import UUID
 import msgspec
 
 from .columns import flattened
-from .descriptions import decodable, hashed_types, is_model
-from .immutable import ATOMS
-from .shapes import MAX_OWN_DEPTH, check_shape, classes_in, reader_of
+from .descriptions import decodable, hashed_types
+from .shapes import MAX_OWN_DEPTH
+from .tags import as_plain_data
 
 _Container = list[object] | dict[object, object]
 
@@ -84,28 +84,6 @@ class Screen:
         return any(len({*map(repr, each)}) > _MAX_SAME_HASH for each in crowded)
 
 
-def shallow(encode: Callable[[Any], bytes]) -> Callable[[Any], bytes]:
-    """Wrap a msgpack encoder so that it raises `ValueError` for values too deeply nested for some readers."""
-
-    def encode_shallow(value: object) -> bytes:
-        classes = classes_in(value, MAX_OWN_DEPTH - 1)
-        if classes is not None and all(map(_is_encoded_as_walked, classes)):
-            return encode(value)
-        if classes is None:
-            check_shape(value)
-        data = encode(value)
-        check_depth(data)
-        return data
-
-    return encode_shallow
-
-
-@lru_cache(maxsize=1024)
-def _is_encoded_as_walked(cls: type) -> bool:
-    """Return whether the encoding of an object has no other parts than `classes_in` has seen."""
-    return cls in ATOMS or (reader_of(cls) is not None and not is_model(cls))
-
-
 def check_depth(data: bytes) -> None:
     """Raise `msgspec.DecodeError` if msgpack data is nested more deeply than the application may store it."""
     if len(data) > MAX_OWN_DEPTH and len(data.translate(None, _SCALAR_BYTES)) > MAX_OWN_DEPTH:
@@ -114,7 +92,7 @@ def check_depth(data: bytes) -> None:
 
 def _untyped_msgpack(data: bytes) -> object:
     try:
-        return msgspec.msgpack.decode(data)
+        return as_plain_data(data)
     except msgspec.DecodeError as error:
         if "hashable" not in str(error):
             raise

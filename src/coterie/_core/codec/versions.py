@@ -11,8 +11,10 @@ from typing import Any
 import msgspec
 
 from .descriptions import UNSET_KEY, parts
+from .hooks import ENCODER, UNENCODABLE, UNREADABLE, encode_hook
+from .tags import as_plain_data, is_sealed, sealed, unsealed
 from .unknown import Find, field_finder
-from .values import ENCODER, UNENCODABLE, UNREADABLE, Codec, encode_hook
+from .values import Codec
 
 _NEAR = 8
 """How many neighbouring list elements are searched for the previous state of a changed element."""
@@ -40,11 +42,11 @@ class UnknownFields:
         if places:
             places.pop(key, None)
         try:
-            if _is_all_in(stored, value) or self._codec.encode(value) == stored:
+            if self._is_all_in(stored, value):
                 return
             if self._find is ...:
                 self._find = field_finder(self._codec.info, trust_validators=False)
-            if self._find is None or not self._find(_decode(stored)):
+            if self._find is None or not self._find(as_plain_data(stored)):
                 # The stored value only lacks fields of this version, or has a set in a different order.
                 return
         except (*UNREADABLE, *UNENCODABLE):
@@ -64,11 +66,17 @@ class UnknownFields:
             return written
         try:
             value = self._codec.read(stored)
-            if _is_all_in(stored, value) or (known := self._codec.encode(value)) == stored:
+            if self._is_all_in(stored, value):
                 return written
-            return _encode(self._merge(_decode(stored), _decode(known), _decode(written)))
+            known = self._codec.encode_unchecked(value)
+            merged = _encode(self._merge(*(_decode(unsealed(each)) for each in (stored, known, written))))
+            return sealed(merged) if is_sealed(stored) or is_sealed(written) else merged
         except (*UNREADABLE, *UNENCODABLE):
             return written  # This version cannot read the old value, so the new value replaces it.
+
+    def _is_all_in(self, stored: bytes, value: object) -> bool:
+        """Return True only if `value` has all that is in `stored`. The first test is quicker."""
+        return ENCODER.encode(value) == stored or self._codec.encode_unchecked(value) == stored
 
     def _merge(self, old: object, known: object, new: object) -> object:
         """Return `new` plus the fields that `old` has and `known` lacks.
@@ -104,11 +112,6 @@ class UnknownFields:
                 whole = next((each for each in (old[at], *old) if _covers(each, known[at])), None)
             merged.append(item if at is None or whole is None else self._merge(whole, known[at], item))
         return merged
-
-
-def _is_all_in(stored: bytes, value: object) -> bool:
-    """Return True only if `value` has all that is in `stored`. It spares most values a codec's checks."""
-    return ENCODER.encode(value) == stored
 
 
 def _tags(codec: Codec[Any]) -> list[tuple[str, object]]:

@@ -2,7 +2,6 @@
 
 import inspect
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from datetime import date, datetime
 from decimal import Decimal
 from typing import Any, overload
@@ -24,7 +23,7 @@ type Key = str | int | UUID | tuple[str | int | UUID, ...]
 """The types of key that can identify an item."""
 
 _KNOWN = {(unfrozen(each) or each).__name__: each for each in (date, datetime, Decimal, UUID)}
-"""Types that work without a return annotation, which `uuid4` lacks, although they are not in MessagePack."""
+"""Without a return annotation, the record of a value of these types names the type, and has no tag."""
 _NAME_THE_ITEM = 'the key must name the item, as in f"charge/{invoice.id}"'
 
 
@@ -67,7 +66,7 @@ async def remember(key: Key, function: Callable[[], object] | None = None, /) ->
         key: Identifies the item, not its position: a string, an integer, a `UUID` or a tuple of those. It is
             scoped to the running task, step or handler. A retry may use different keys, in any order.
         function: Computes the value, which is stored before it is returned. Its type is taken from the return
-            annotation. Without one, it must be a plain value, a date, a `Decimal` or a `UUID`.
+            annotation. Without one, it must consist of standard types, such as dates, `Decimal` and `UUID`.
 
     Raises:
         InvalidArgument: The value cannot be stored, or this attempt has already remembered a value for the
@@ -125,22 +124,19 @@ async def _called(function: Callable[[], object]) -> object:
 
 
 def _codec(returns: object, type_name: str) -> Codec[Any]:
-    return codec_for(_KNOWN.get(type_name, Any) if returns is Any else returns)
+    return codec_for(_KNOWN.get(type_name, Any) if returns is Any else returns, is_strict=True)
 
 
 def _encoded(function: Callable[[], object], returns: object, value: object) -> bytes:
     type_name = (unfrozen(type(value)) or type(value)).__name__
-    codec = _codec(returns, type_name)
-    with suppress(*UNENCODABLE, InvalidArgument):
-        encoded = codec.encode(value)
-        copy = codec.decode(encoded)
-        if codec.type is not Any or (type(copy) is type(value) and copy == value):
-            return msgspec.msgpack.encode((type_name, encoded))
-    raise InvalidArgument(
-        f"remember cannot store the {type_name} that {function!r} returned",
-        hint="annotate the function's result, with a type that a map could hold. "
-        "In place of a lambda, write functools.partial(function, ...)",
-    )
+    try:
+        return msgspec.msgpack.encode((type_name, _codec(returns, type_name).encode(value)))
+    except UNENCODABLE as error:
+        raise InvalidArgument(
+            f"remember cannot store the {type_name} that {function!r} returned: {error}",
+            hint="annotate the function's result. "
+            "In place of a lambda, write functools.partial(function, ...)",
+        ) from error
 
 
 def _decoded(returns: object, answer: bytes) -> object:

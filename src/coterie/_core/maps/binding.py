@@ -239,7 +239,7 @@ class MapBinding[V]:
         if atomic and items:
             return await _in_one_commit(commit(list(items)))
         for value in items.values():
-            self.values._codec.validate(value)
+            self.values._encode_plain(value)
         try:
             return await in_batches(sorted(items), self.store.guarantees.max_commit_keys, commit)
         except CoterieError as error:

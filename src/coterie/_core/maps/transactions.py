@@ -386,9 +386,8 @@ class Transactional[**P, R](SelfRecording, Synchronous):
             digest = digest_of(identity)
             if not digest:
                 return False
-            codec = self._results()
             is_unchanged = OperationId("", digest).digest == step.operation_id.digest
-            return is_unchanged and (codec.type is not Any or codec.decode(self._encode(result)) == result)
+            return is_unchanged and (self._results().type is not Any or self._is_read_equal(result))
 
         async with step:
             if step.record is not None:
@@ -429,6 +428,13 @@ class Transactional[**P, R](SelfRecording, Synchronous):
         if self._codec is None:
             self._codec = result_codec(self.function)
         return self._codec
+
+    def _is_read_equal(self, result: R) -> bool:
+        """Return whether a result without an annotation can be recorded. A rehearsal restores any other."""
+        try:
+            return (self._results().validate(result) == result) is True
+        except UNENCODABLE:
+            return False
 
     def _encode(self, result: R) -> bytes:
         try:

@@ -66,7 +66,7 @@ class MapValues[V]:
     def _encode_plain(self, value: V) -> bytes:
         """Like `_encode`, but without the payload codec."""
         try:
-            return self._codec.encode_valid(value)
+            return self._codec.encode(value)
         except UNENCODABLE as error:
             raise InvalidArgument(f"a value cannot be stored in the map {self.name!r}: {error}") from error
 

@@ -9,6 +9,8 @@ from functools import partial
 
 import msgspec
 
+from ..cluster.releases import OlderNodesOfClient
+from ..concurrency.background import Background
 from ..concurrency.synchronous import Presence
 from ..errors import CoterieError
 from ..kernel.command_line import CommandLine
@@ -63,7 +65,7 @@ async def open_runtime(
     if ports is None:
         require_engine(app, config)
         link_from_program(app, config)
-    may_be_moved = ports is None and not node
+    is_real_client = ports is None and not node
     async with AsyncExitStack() as stack:
         with app.state(CommandLine).rewriting_hints():
             ports = await _open_ports(app, config, ports, stack, node=node)
@@ -87,9 +89,18 @@ async def open_runtime(
         stack.push_async_callback(runtime.close)
         with app.state(CommandLine).rewriting_hints():
             await runtime.open()
-        if may_be_moved:
+        if is_real_client:
+            await _follow_older_nodes(runtime, stack)
             await stack.enter_async_context(refusing_once_moved(runtime))
         yield runtime
+
+
+async def _follow_older_nodes(runtime: Runtime, stack: AsyncExitStack) -> None:
+    older_nodes = OlderNodesOfClient(runtime)
+    await older_nodes.look()
+    background = Background(runtime.ports.entropy.random)
+    background.run("following the upgrade of the nodes", older_nodes.follow)
+    stack.push_async_callback(background.stop)
 
 
 async def _open_ports(

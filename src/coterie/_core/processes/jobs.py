@@ -131,7 +131,7 @@ class JobReply(msgspec.Struct, frozen=True, array_like=True):
 class SliceReply(msgspec.Struct, frozen=True, array_like=True):
     """The encoded results of as many inputs of a slice as there was time for."""
 
-    results: list[msgspec.Raw]
+    results: list[bytes]
     failed: JobReply | None = None
     """The outcome of the next input, if that raised or took too long."""
 

@@ -226,7 +226,7 @@ def _call_each(
     call = CURRENT.get()
     step = request.step
     now = SystemClock().monotonic
-    results = list[msgspec.Raw]()
+    results = list[bytes]()
     room = MAX_BYTES // 4
     timeout_s = job.declared.timeout_s or math.inf
     ended = now()
@@ -240,7 +240,7 @@ def _call_each(
             if ended - began > timeout_s:
                 late = TimedOut(f"{job.declared.name} took more than its timeout_s of {timeout_s:g} s")
                 return SliceReply(results, _failed(job, late))
-            results.append(msgspec.Raw(encoded))
+            results.append(encoded)
             room = room - len(encoded)
             if room < 0 or ended > until:
                 break
@@ -256,7 +256,7 @@ def _call_each(
 def _encoded(job: Job, result: object) -> bytes:
     declared = job.declared
     try:
-        encoded = declared.result.encode_valid(result)
+        encoded = declared.result.encode(result)
     except (TypeError, ValueError, OverflowError) as error:
         raise InvalidArgument(f"the result of the task {declared.name} cannot be stored: {error}") from error
     if len(encoded) > MAX_BYTES:

@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from ..codec import as_plain_data
 from ..codec.payloads import without_encoded_text
 from ..errors import CorruptData, CoterieError, error_of_code
 from ..ports.run_table import RunColumns
@@ -132,7 +133,7 @@ def _as_text(text: str) -> str:
 
 def visible_arguments(arguments: bytes) -> dict[str, object]:
     """Decode a run's arguments for people, by name, without knowing their types."""
-    by_name = msgspec.msgpack.decode(arguments, type=dict[str, object])
+    by_name: dict[str, object] = as_plain_data(arguments, dict[str, object])
     by_name.pop(OPAQUE, None)
     return by_name
 

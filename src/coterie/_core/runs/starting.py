@@ -4,7 +4,8 @@ A start is written into a `Draft`, so it can share a commit with everything else
 """
 
 import asyncio
-from collections.abc import Mapping
+import hashlib
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from datetime import datetime
 from typing import Protocol
@@ -54,8 +55,8 @@ class Start(msgspec.Struct, frozen=True):
     workflow: _Definition
     id: str
     arguments: bytes
-    digest: bytes
-    """The digest of the arguments."""
+    lazy_digest: bytes | Callable[[], bytes]
+    """The digest of the arguments. For a generated id, which rarely needs one, a function that returns it."""
     options: RunOptions
     message: SignalMessage | None = None
     """A signal to send to the run, whether the run is new or already exists."""
@@ -80,6 +81,16 @@ class Start(msgspec.Struct, frozen=True):
     """The seconds from which an outbox has computed the time in `options.expires`."""
 
     @property
+    def digest(self) -> bytes:
+        """The digest of the arguments, which is the same in all versions of the application."""
+        return self.lazy_digest if isinstance(self.lazy_digest, bytes) else self.lazy_digest()
+
+    @property
+    def stored_digest(self) -> bytes:
+        """The digest in the run's record. For a generated id, it is merely that of the encoded arguments."""
+        return self.lazy_digest if isinstance(self.lazy_digest, bytes) else _checksum(self.arguments)
+
+    @property
     def identity(self) -> tuple[object, ...]:
         """The values by which a retry of the starter recognizes a start that it has already made."""
         options, message = self.given_options or self.options, self.message
@@ -96,6 +107,10 @@ class Start(msgspec.Struct, frozen=True):
     def is_simple(self) -> bool:
         """Whether the start stores nothing but the run's record."""
         return len(self.arguments) <= INLINE_BYTES and self.message is None and not self.options.debounce_s
+
+
+def _checksum(arguments: bytes) -> bytes:
+    return hashlib.blake2b(arguments, digest_size=8).digest()
 
 
 async def start_run(runs: Runs, start: Start, step: Step = PLAIN) -> str:
@@ -179,7 +194,7 @@ def _check_same_principal(existing: RunRecord) -> None:
 
 
 def _check_same_arguments(existing: RunRecord, start: Start) -> None:
-    if existing.request.digest != start.digest:
+    if existing.request.digest not in {start.stored_digest, _checksum(start.arguments)}:
         raise KeyReused(
             f"the run {existing.path} was started with other arguments",
             hint="use a new id for each piece of work",
@@ -305,7 +320,7 @@ def new_record(
         patches = (*patches, GIVEN_KEY + start.given_key)
     request = RunRequest(
         arguments=arguments,
-        digest=start.digest,
+        digest=start.stored_digest,
         created=now,
         salt=salt,
         context=context_of(trace_start(workflow.name, id_), caller(), request_id()),

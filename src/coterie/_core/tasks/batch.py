@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 from msgspec.structs import replace
 
-from ..codec import ENCODER, UNENCODABLE, Codec, record_decoder
+from ..codec import UNENCODABLE, Codec, combined, record_decoder
 from ..concurrency.background import backoff_s
 from ..concurrency.synchronous import Presence, Synchronous, sync_types
 from ..effects import PLAIN, recorded
@@ -375,13 +375,13 @@ def _split_into_chunks[A](inputs: Iterable[A], codec: Codec[A], size: int) -> It
     count = 0
     encode_input = codec.encode
     while True:
-        part: list[msgspec.Raw] = []
+        part: list[bytes] = []
         room = INLINE_BYTES - 1024
         # Without a `size`, the chunks grow: each takes about 2% as many inputs as came before it.
         for value in itertools.islice(rest, min(MAX_CHUNK, size or 1 + count // 50)):
             try:
                 encoded = encode_input(value)
-                part.append(msgspec.Raw(encoded))
+                part.append(encoded)
             except UNENCODABLE as error:
                 raise InvalidArgument(f"input {count + len(part)} cannot be stored: {error}") from error
             room -= len(encoded)
@@ -390,7 +390,7 @@ def _split_into_chunks[A](inputs: Iterable[A], codec: Codec[A], size: int) -> It
         if not part:
             return
         count += len(part)
-        yield ENCODER.encode({"inputs": part})
+        yield combined(part, lambda inputs: {"inputs": inputs})
 
 
 def _validated_inputs(chunks: Chunks, arguments: bytes, first: int) -> tuple[object, ...]:

@@ -13,7 +13,7 @@ from typing import Any, Protocol
 
 import msgspec
 
-from ..codec import ENCODER, UNENCODABLE, Codec, codec_for
+from ..codec import UNENCODABLE, Codec, codec_for, combined
 from ..concurrency.synchronous import Presence
 from ..effects.error_registry import ErrorRegistry
 from ..effects.retry import Retry
@@ -25,7 +25,7 @@ from ..replay.commands import Arguments, Coro, StepCall
 from ..replay.definition import WorkflowDefinition
 from ..runs.causes import Cause
 from .running_step import salted
-from .steps import encode_result, step_here, worker_step
+from .steps import step_here, worker_step
 
 _ATTEMPTS = 3
 """The default for each input. With ten attempts, a bad input would delay its chunk by a minute."""
@@ -114,7 +114,7 @@ class Chunks(WorkflowDefinition[..., Outcomes[Any]]):
                 given = Arguments((), {self._parameter: inputs[at]})
                 try:
                     done.results.append(await self._step(f"input {at}", one, given, retry=self._retry))
-                    size += len(task.result.encode(done.results[-1]))
+                    size += len(task.result.encode_unchecked(done.results[-1]))
                 except Exception as error:  # noqa: BLE001 - it is the outcome of this input
                     cause = Cause.of(task.errors.to_failure_with_traceback(error))
                     if len(done.failures) >= _MAX_TRACEBACKS:
@@ -160,7 +160,7 @@ class Chunks(WorkflowDefinition[..., Outcomes[Any]]):
         results, error = await workers.run_slice(job, inputs, worker_step(_key()), first)
         if error is not None:
             raised[first + len(results)] = error
-        return ENCODER.encode((results, error is None))
+        return combined(results, lambda parts: (parts, error is None))
 
     async def _call(self, done: Outcomes[Any], raised: _Raised, /, **arguments: object) -> object:
         at = done.count
@@ -168,8 +168,8 @@ class Chunks(WorkflowDefinition[..., Outcomes[Any]]):
             raise raised.pop(at)
         result = await self._task.call(arguments, "" if self._task.job is None else f"{_key()}-{at}")
         try:
-            encode_result(self._task.result, result)  # Otherwise the step would park the whole chunk.
-        except (*UNENCODABLE, InvalidArgument) as error:
+            self._task.result.encode(result)  # Otherwise the step would park the whole chunk.
+        except UNENCODABLE as error:
             raise InvalidArgument(f"the result of the task {self.name} cannot be stored: {error}") from error
         return result
 

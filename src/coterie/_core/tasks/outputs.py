@@ -59,7 +59,7 @@ class Output[R](Synchronous):
                 hint="in the body of a workflow, write in a function that you pass to step(...)",
             )
         try:
-            encoded = self._codec.encode(self._codec.validate(value))
+            encoded = self._codec.encode(value)
         except UNENCODABLE as error:
             raise InvalidArgument(f"the output {self.name!r}: {error}") from error
         if len(encoded) > INLINE_BYTES:

@@ -56,7 +56,7 @@ class Query[R](Synchronous):
 
     def _encode(self, value: R) -> bytes:
         try:
-            encoded = self._codec.encode(self._codec.validate(value))
+            encoded = self._codec.encode(value)
         except UNENCODABLE as error:
             raise InvalidArgument(f"the query {self.name!r}: {error}") from error
         if len(encoded) > _MAX_BYTES:

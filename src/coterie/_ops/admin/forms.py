@@ -7,7 +7,8 @@ import msgspec
 from msgspec import inspect as types
 
 from coterie._core.codec import Codec, fields_of
-from coterie._core.codec.descriptions import DICTS, LISTS, described, is_model, portable_type
+from coterie._core.codec.conversions import portable_type
+from coterie._core.codec.descriptions import DICTS, LISTS, described, is_model
 from coterie._core.codec.foreign import scalar_type
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.runs.queues import needs_keys

@@ -1,14 +1,12 @@
 """Admin operations on maps: list them, page through their entries, and change an entry."""
 
-import copy
-import dataclasses
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Annotated, Any
 
 import msgspec
 
-from coterie._core.codec import UNENCODABLE, codec_for, type_name
+from coterie._core.codec import codec_for, type_name
 from coterie._core.errors import Conflict, CorruptData, InvalidArgument
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.maps import StrongMap
@@ -16,6 +14,7 @@ from coterie._core.maps.binding import binding_of
 from coterie._core.maps.kinds import Map, maps_of
 from coterie._core.ports.store import Entry
 
+from .edits import with_old_types
 from .masking import refuse_mask
 from .registry import Cli, Columns, action, find_declared, query
 from .values import InvalidField, Json, Limit, Undecodable, json_of, shown, undecodable_entry
@@ -149,7 +148,7 @@ async def put_entry(
         return 0
     with suppress(CorruptData):  # The edit may be what repairs the entry.
         if expect and (old := await found.get_item(key)) is not None:
-            new = _with_untouched_parts(old.value, new)
+            new = with_old_types(old.value, new)
     keeps_expiry = expect and ttl_s is None
     with _expecting(name, key, expect):
         version = await found.put(key, new, expect=expect, ttl_s="keep" if keeps_expiry else ttl_s)
@@ -169,29 +168,6 @@ def _expecting(name: str, key: str, expect: int | None) -> Iterator[None]:
         raise Conflict(
             f"the entry {name}[{key!r}] {state}", hint="look at its value before you try again"
         ) from error
-
-
-def _with_untouched_parts(old: Any, new: Any) -> Any:
-    """Return an edited value with the old parts that look the same. JSON makes text of bytes and times."""
-    if isinstance(old, dict) and isinstance(new, dict):
-        old_keys = {str(key): key for key in old}
-        edited = {old_keys.get(key, key): each for key, each in new.items()}
-        return {key: _with_untouched_parts(old.get(key), each) for key, each in edited.items()}
-    if isinstance(old, list) and isinstance(new, list):
-        return [*map(_with_untouched_parts, old, new, strict=False), *new[len(old) :]]
-    if type(old) is type(new) and (fields := _fields_of(new)):
-        kept = {name: _with_untouched_parts(getattr(old, name), getattr(new, name)) for name in fields}
-        return copy.replace(new, **kept)
-    with suppress(*UNENCODABLE):
-        if isinstance(new, str) and msgspec.to_builtins(old) == new:
-            return old
-    return new
-
-
-def _fields_of(value: object) -> Sequence[str]:
-    if dataclasses.is_dataclass(value):
-        return [each.name for each in dataclasses.fields(value) if each.init]
-    return getattr(value, "__struct_fields__", ())
 
 
 @action(

@@ -7,7 +7,7 @@ from typing import Annotated, Any
 
 import msgspec
 
-from coterie._core.codec import UNENCODABLE, Codec
+from coterie._core.codec import UNENCODABLE, Codec, as_plain_data
 from coterie._core.errors import CoterieError, InvalidArgument
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.maps.deadlines import without_deadline
@@ -60,7 +60,7 @@ def masked_json(plain: object, secrets: Secrets) -> str:
 def plain_stored(encoded: bytes, codec: object, secrets: Secrets) -> object:
     """Return a stored value as plain data, and collect its secrets. `codec` is None if it is not known."""
     secrets.collect_stored(codec, encoded)
-    return secrets.collect(msgspec.msgpack.decode(encoded))
+    return secrets.collect(as_plain_data(encoded))
 
 
 def undecodable(runtime: Runtime, codec: Codec[Any], stored: bytes, error: CoterieError) -> Undecodable:
@@ -80,7 +80,7 @@ def undecodable_entry(runtime: Runtime, codec: Codec[Any], entry: Entry, error: 
 
 
 def _without_type(stored: bytes) -> object:
-    for decode in (msgspec.msgpack.decode, msgspec.json.decode):
+    for decode in (as_plain_data, msgspec.json.decode):
         with suppress(ValueError, TypeError, RecursionError, msgspec.DecodeError):
             return decode(stored)
     return redact(repr(stored))

@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 
 from coterie._core.cluster.membership.block import MembershipBlock
-from coterie._core.codec.values import UNREADABLE
+from coterie._core.codec.hooks import UNREADABLE
 from coterie._core.concurrency.synchronous.plain import as_async, runs_on_a_thread, with_hooks
 from coterie._core.concurrency.thread_slots import SlotQueue
 from coterie._core.effects.supervisor import Again

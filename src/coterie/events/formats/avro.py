@@ -9,7 +9,8 @@ from typing import Any
 import msgspec
 lazy from confluent_kafka.schema_registry import SchemaRegistryClient
 
-from coterie._core.codec.values import Codec, encode_hook, type_name
+from coterie._core.codec.hooks import encode_hook, type_name
+from coterie._core.codec.values import Codec
 from coterie.errors import InvalidArgument, InvalidConfiguration
 
 from .avro_fields import NATIVE, Branches, Convert, check_schema, reader, writer
@@ -133,7 +134,7 @@ class Avro(SchemaFormat):
         except Exception as error:  # fastavro raises errors of many kinds.
             raise InvalidArgument(f"the event does not match the schema {self.subject!r}: {error}") from error
         body = out.getvalue()
-        check_read_back(codec, event, schema.reader(codec, name)(self._read(body, wrapper)["event"]))
+        check_read_back(event, schema.reader(codec, name)(self._read(body, wrapper)["event"]))
         return prefix + body, {}
 
     def _write(self, out: BytesIO, wrapper: object, wrapped: object) -> None:

@@ -11,7 +11,8 @@ from urllib.parse import quote, unquote
 
 import msgspec
 
-from coterie._core.codec.values import UNREADABLE, Codec, type_name
+from coterie._core.codec.hooks import UNREADABLE, type_name
+from coterie._core.codec.values import Codec
 from coterie._core.ports.engine import EngineDescriptor
 from coterie._core.ports.log import Record
 from coterie.errors import InvalidArgument, InvalidConfiguration, Outcome, Unavailable
@@ -106,9 +107,7 @@ class MessagePack(Format):
 
     def encode[E](self, codec: Codec[E], event: E) -> tuple[bytes, Headers]:
         """Return `event` as MessagePack."""
-        encoded = codec.encode(event)
-        check_read_back(codec, event, codec.decode(encoded))
-        return encoded, {}
+        return codec.encode(event), {}
 
     def decode[E](self, codec: Codec[E], value: bytes, headers: Headers) -> E:
         """Decode an event from MessagePack."""
@@ -131,7 +130,7 @@ class Json(Format):
     def encode[E](self, codec: Codec[E], event: E) -> tuple[bytes, Headers]:
         """Return `event` as JSON."""
         encoded = codec.encode_json(event)
-        check_read_back(codec, event, codec.decode_json(encoded, strict=False))
+        check_read_back(event, codec.decode_json(encoded, strict=False))
         return encoded, {_CONTENT_TYPE: self.content_type}
 
     def decode[E](self, codec: Codec[E], value: bytes, headers: Headers) -> E:

@@ -6,7 +6,8 @@ from typing import Any, Union, get_args, get_origin
 
 from coterie._core.codec.annotations import unaliased
 from coterie._core.codec.defaults import may_omit, with_explicit_defaults
-from coterie._core.codec.values import Codec, codec_for, type_name
+from coterie._core.codec.hooks import type_name
+from coterie._core.codec.values import Codec, codec_for
 from coterie.errors import InvalidArgument, InvalidConfiguration
 
 type TypeNames = str | Mapping[str, type]

@@ -12,7 +12,8 @@ lazy from google.protobuf.descriptor import FileDescriptor
 lazy from google.protobuf.descriptor_pb2 import DescriptorProto
 
 from coterie._core.codec.descriptions import is_model
-from coterie._core.codec.values import Codec, encode_hook, type_name
+from coterie._core.codec.hooks import encode_hook, type_name
+from coterie._core.codec.values import Codec
 from coterie.errors import InvalidArgument, InvalidConfiguration
 
 from .base import Headers
@@ -95,14 +96,13 @@ class Protobuf(SchemaFormat):
         """Return the schema id and the message indexes, followed by the serialized message."""
         name = self._types.name_of(event)
         prefix = self._writer(name)
-        codec = self._types.codec_of(name)
         whole = self._types.with_defaults(name, event)
         try:
             plain = msgspec.to_builtins(whole, builtin_types=_NATIVE, enc_hook=_plain_part)
             body = self._conversions[name].to_message(plain).SerializeToString()
         except Exception as error:  # The library's errors have no common base.
             raise InvalidArgument(f"the event does not match the message {name}: {error}") from error
-        check_read_back(codec, event, self._read(name, body))
+        check_read_back(event, self._read(name, body))
         return prefix + body, {}
 
     def decode[E](self, codec: Codec[E], value: bytes, headers: Headers) -> E:

@@ -13,7 +13,8 @@ import msgspec
 lazy from confluent_kafka.schema_registry import SchemaRegistryClient
 
 from coterie._core.codec.descriptions import decodable
-from coterie._core.codec.values import Codec, received_hook, type_name
+from coterie._core.codec.hooks import type_name
+from coterie._core.codec.values import Codec, received_hook
 from coterie.errors import InvalidArgument, InvalidConfiguration
 
 from .base import TypedFormat, when_ready

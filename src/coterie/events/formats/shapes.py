@@ -10,7 +10,7 @@ from uuid import UUID
 from msgspec import NODEFAULT, inspect
 
 from coterie._core.codec.descriptions import DICTS, LISTS, fields_of, is_model
-from coterie._core.codec.values import type_name
+from coterie._core.codec.hooks import type_name
 from coterie.errors import InvalidConfiguration
 
 NUMBERS = frozenset[type]({int, float, bool, Decimal, datetime, timedelta})
@@ -99,10 +99,6 @@ class Shape:
                     has_default = field.default is not NODEFAULT or field.default_factory is not NODEFAULT
                     return field.required or has_default or is_model(record.cls)
         return False
-
-    def has_any(self) -> bool:
-        """Return whether the type leaves the class of a value open."""
-        return any(isinstance(each, inspect.AnyType) for each in self._members)
 
     def is_checkable(self) -> bool:
         """Return whether the type alone says what can be read. A model's validators may accept more."""

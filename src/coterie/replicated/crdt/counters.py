@@ -16,7 +16,7 @@ Almeida, "An oblivious observed-reset embeddable replicated counter", 2022).
 from collections.abc import Container, Iterable, Iterator
 from typing import Any
 
-from coterie._core.codec.values import ENCODER
+from coterie._core.codec.hooks import ENCODER
 from coterie.errors import InvalidArgument
 
 from . import paths, tree

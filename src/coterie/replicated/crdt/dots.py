@@ -7,8 +7,8 @@ from typing import Annotated
 
 import msgspec
 
+from coterie._core.codec.hooks import ENCODER
 from coterie._core.codec.records import record_decoder
-from coterie._core.codec.values import ENCODER
 
 Dot = tuple[int, int]
 """A writer, and the number of one of its updates. Both are between 1 and 2**63 - 1."""

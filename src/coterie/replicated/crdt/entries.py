@@ -12,8 +12,8 @@ from typing import NamedTuple
 
 import msgspec
 
+from coterie._core.codec.hooks import ENCODER
 from coterie._core.codec.records import record_decoder
-from coterie._core.codec.values import ENCODER
 from coterie.errors import CorruptData
 
 from . import paths, tree

@@ -18,8 +18,10 @@ from typing import (
 )
 
 from coterie._core.codec.annotations import unaliased
-from coterie._core.codec.descriptions import Portable, parts, portable_type
-from coterie._core.codec.values import UNENCODABLE, UNREADABLE, Codec, codec_for, type_name
+from coterie._core.codec.conversions import Portable
+from coterie._core.codec.descriptions import parts
+from coterie._core.codec.hooks import UNENCODABLE, UNREADABLE, type_name
+from coterie._core.codec.values import Codec, codec_for
 from coterie.errors import CorruptData, InvalidArgument, InvalidConfiguration
 
 from . import paths
@@ -294,14 +296,11 @@ class Kind[M: Mergeable]:
     def encode(self, element: object) -> bytes:
         """Encode an element; raise `InvalidArgument` if it does not match the declared type."""
         try:
-            encoded = self.codec.encode_valid(element)
-            if type(element) not in _IMMUTABLE and not self.codec.has_objects:
-                self.codec.decode(encoded)  # `Any` admits values that cannot be read back.
+            return self.codec.encode(element)
         except InvalidArgument:
             raise
         except UNENCODABLE as error:
             raise InvalidArgument(f"{self.name} cannot store this value: {error}") from error
-        return encoded
 
     def differs(self, element: object, data: bytes) -> bool:
         """Return whether an element has changed since it was decoded from `data`."""
@@ -387,7 +386,8 @@ def kind_of[M: Mergeable](tp: type[M], prefix: bytes = b"") -> Kind[M]:
         kind.fields = {key: kind_of(held, prefix + paths.field(key)) for key, held in _fields(cls, prefix)}
     elif arguments:
         kind = Kind(cls, prefix, codec_for(arguments[0]))
-        if any(portable_type(getattr(part, "cls", None)) for part in parts(kind.codec.info)):
+        classes = (getattr(part, "cls", None) for part in parts(kind.codec.info))
+        if any(isinstance(each, type) and issubclass(each, Portable) for each in classes):
             raise InvalidConfiguration(
                 f"the elements of {name} are plain values, which do not merge",
                 hint="nest mergeable types in a Record, or give each one its own key",

@@ -11,8 +11,8 @@ from collections.abc import Callable
 
 import msgspec
 
+from coterie._core.codec.hooks import UNREADABLE
 from coterie._core.codec.records import record_decoder
-from coterie._core.codec.values import UNREADABLE
 from coterie.errors import CorruptData
 
 from .dots import Dot, Positive

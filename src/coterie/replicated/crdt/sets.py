@@ -8,10 +8,9 @@ encoding, if that differs from the canonical one.
 from collections.abc import Iterable, Iterator, Mapping, Set
 from typing import Any, ClassVar, Self
 
-import msgspec
-
 from coterie._core.codec.digests import canonical
-from coterie._core.codec.values import ENCODER, UNENCODABLE
+from coterie._core.codec.hooks import ENCODER, UNENCODABLE
+from coterie._core.codec.tags import as_plain_data
 from coterie.errors import InvalidArgument
 
 from . import paths, tree
@@ -49,7 +48,7 @@ class _Set[E](Mergeable, Set[E]):  # noqa: PLW1641 - not hashable
         kind = self._kind
         start = len(self._kind.path)
         # Filter by a byte substring first, because decoding every element would be slow.
-        clue = _longest_scalar(msgspec.msgpack.decode(path[start:]))
+        clue = _longest_scalar(as_plain_data(path[start:]))
         candidates = [entry for entry in self._own() if entry[0].find(clue) >= 0]
         return [
             other

@@ -6,7 +6,7 @@ replica apply the update after the previous total was reset, or redo the update 
 
 from collections.abc import Iterator, Mapping, Sequence
 
-from coterie._core.codec.values import ENCODER
+from coterie._core.codec.hooks import ENCODER
 
 from . import paths, tree
 from .counters import PNCounter, is_total, run_of, tombstone

@@ -9,8 +9,8 @@ from functools import partial
 
 import msgspec
 
+from coterie._core.codec.hooks import ENCODER
 from coterie._core.codec.records import record_decoder
-from coterie._core.codec.values import ENCODER
 from coterie._core.effects.steps import Step, recorded
 from coterie._core.ports.entropy import Entropy
 from coterie._core.ports.rows import Row, Rows

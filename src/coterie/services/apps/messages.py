@@ -11,7 +11,7 @@ from urllib.parse import quote
 import msgspec
 
 from coterie._core.codec.digests import fields_with_defaults
-from coterie._core.codec.values import UNENCODABLE, UNREADABLE
+from coterie._core.codec.hooks import UNENCODABLE, UNREADABLE
 from coterie._core.effects.error_registry import ErrorRegistry
 from coterie._core.ports.context import Metadata, request_id_in, trace_in
 from coterie._core.ports.wire import Failure
@@ -79,7 +79,7 @@ def request_of(
 def _as_json(method: MethodSpec, values: tuple[object, ...], given: tuple[str, ...]) -> bytes:
     """Encode the arguments named in `given`. For the others, the provider uses its own defaults."""
     codec = method.arguments_json
-    encoded = codec.encode_json(codec.type(*values))
+    encoded = codec.encode_json_exactly(codec.type(*values))
     if len(given) == len(values):
         return encoded
     by_name = msgspec.json.decode(encoded, type=dict[str, msgspec.Raw])

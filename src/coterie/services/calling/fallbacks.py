@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from coterie._core.codec import result_codec
 from coterie._core.codec.annotations import signature_of
-from coterie._core.codec.values import UNENCODABLE
+from coterie._core.codec.hooks import UNENCODABLE
 from coterie._core.effects.outages import OUTAGES
 from coterie._core.effects.records import digest_of
 from coterie._core.effects.steps import recorded
@@ -26,7 +26,6 @@ from coterie._core.ports.clock import Clock
 from coterie._core.ports.context import CURRENT, Call, enter, leave
 from coterie._core.ranges import DAY_S, Range, in_seconds
 from coterie._core.system.clock import SystemClock
-from coterie._core.tasks.steps import encode_result
 from coterie._core.telemetry.failures import Failures
 from coterie._core.telemetry.logs import describe_error
 from coterie._core.telemetry.red import Meter
@@ -232,7 +231,7 @@ class _MethodFallback(msgspec.Struct, frozen=True, eq=False):
                 self.target.client,
                 spec,
                 here.principal,
-                digest_of(spec.encode_arguments(tuple(sorted(named.items())))),
+                digest_of(spec.encode_call((), dict(sorted(named.items())))),
             )
         except UNENCODABLE:
             return None
@@ -285,7 +284,7 @@ class _FunctionFallback(msgspec.Struct, frozen=True, eq=False):
         return result_codec(self.target).decode(result.last_good or b"")
 
     def encode(self, result: object) -> bytes:
-        return encode_result(result_codec(self.target), result)
+        return result_codec(self.target).encode(result)
 
     def _is_outage(self, error: Exception) -> bool:
         return isinstance(error, (*OUTAGES, *self.also)) or is_network_error(error)

@@ -11,7 +11,7 @@ import msgspec
 from msgspec.structs import replace
 
 from coterie._core.codec.digests import fields_with_defaults
-from coterie._core.codec.values import UNENCODABLE
+from coterie._core.codec.hooks import UNENCODABLE
 from coterie._core.concurrency.background import backoff_s
 from coterie._core.effects.error_registry import ErrorRegistry
 from coterie._core.kernel.channels import Channels

@@ -7,7 +7,7 @@ from urllib.parse import unquote
 
 import msgspec
 
-from coterie._core.codec.values import type_name
+from coterie._core.codec.hooks import type_name
 from coterie._ops.http.config import GatewayConfig
 from coterie._ops.http.problems import ArgumentFault, BadArguments, HttpError
 from coterie._ops.http.request import Headers

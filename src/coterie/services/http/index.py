@@ -9,7 +9,7 @@ from typing import Any
 
 import msgspec
 
-from coterie._core.codec.values import type_name
+from coterie._core.codec.hooks import type_name
 from coterie._core.kernel.runtime import Runtime
 from coterie._ops.html.markup import Markup, element
 from coterie._ops.html.page import Template

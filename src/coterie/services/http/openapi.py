@@ -6,7 +6,7 @@ from typing import Any, cast
 
 import msgspec
 
-from coterie._core.codec.values import encode_hook
+from coterie._core.codec.hooks import encode_hook
 from coterie._core.effects.error_registry import ErrorRegistry
 from coterie._core.effects.outcomes import AUTO_RETRIED_STATUSES
 from coterie._core.kernel.runtime import Runtime

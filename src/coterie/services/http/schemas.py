@@ -9,9 +9,10 @@ from typing import Any, Literal, NamedTuple
 import msgspec
 lazy from pydantic.json_schema import models_json_schema
 
-from coterie._core.codec.descriptions import TYPE_KEY, Choice, decodable, parts, portable_type
+from coterie._core.codec.conversions import portable_type
+from coterie._core.codec.descriptions import TYPE_KEY, Choice, decodable, parts
 from coterie._core.codec.foreign import scalar_type
-from coterie._core.codec.values import encode_hook
+from coterie._core.codec.hooks import encode_hook
 
 lazy from .models import ModelSchemas, ProtoModelSchemas
 

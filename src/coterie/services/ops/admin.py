@@ -9,7 +9,7 @@ from typing import Annotated
 import msgspec
 
 from coterie._core.cluster.members import members_of
-from coterie._core.codec.values import type_name
+from coterie._core.codec.hooks import type_name
 from coterie._core.errors import most_similar
 from coterie._core.kernel.declarations import Declarations
 from coterie._core.kernel.runtime import Runtime

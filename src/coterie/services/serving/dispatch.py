@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 from msgspec.structs import astuple, replace
 
 from coterie._core.codec.annotations import signature_of
-from coterie._core.codec.values import UNREADABLE, Buffer
+from coterie._core.codec.hooks import UNREADABLE, Buffer
 from coterie._core.concurrency.stepping import within
 from coterie._core.concurrency.synchronous.plain import as_async
 from coterie._core.effects.error_registry import ErrorRegistry, mark_confidential

@@ -31,8 +31,8 @@ from msgspec.structs import replace
 from coterie._core.cluster.claims import Claim
 from coterie._core.cluster.membership.membership import Membership
 from coterie._core.cluster.node_lease import NodeLeases
+from coterie._core.codec.hooks import UNREADABLE
 from coterie._core.codec.payloads import PayloadHook
-from coterie._core.codec.values import UNREADABLE
 from coterie._core.concurrency.background import Background, cancel_and_wait, ignore_error
 from coterie._core.concurrency.stepping import within
 from coterie._core.effects.error_registry import ErrorRegistry

@@ -117,7 +117,7 @@ async def _asynchronous(_: object) -> None: ...
         (PNCounter, lambda _: Key(PNCounter).put(1).value, "did not change its draft"),
         (Flag, lambda f: not f.on, "did not change its draft"),
         (Register[list[int]], lambda _: [], "did not change its draft"),
-        (Register[Any], lambda r: r.set({Frozen(): 1}), "hashable"),
+        (Register[Any], lambda r: r.set({Frozen(): 1}), "annotate it as Frozen"),
         (PNCounter, lambda c: c.add(0.5), "must be an integer"),
         (PNCounter, lambda c: c.add(2**63), "64 bits"),
         (PNCounter, lambda _: PNCounter(), "cannot create"),

@@ -3,7 +3,8 @@
 from typing import Any
 
 from coterie import StrongMap
-from coterie._core.codec.values import UNREADABLE, Codec
+from coterie._core.codec.hooks import UNREADABLE
+from coterie._core.codec.values import Codec
 from coterie._core.maps.binding import binding_of
 from coterie._core.maps.deadlines import deadline_of, without_deadline
 from coterie._core.ports.store import Entry, Page

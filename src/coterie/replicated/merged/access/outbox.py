@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from coterie._core.codec.values import ENCODER
+from coterie._core.codec.hooks import ENCODER
 from coterie._core.effects.execution import Execution
 from coterie._core.effects.records import OperationId, RecordKind
 from coterie._core.effects.replay import diverged

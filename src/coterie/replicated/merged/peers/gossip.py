@@ -12,8 +12,8 @@ from contextlib import suppress
 import msgspec
 
 from coterie._core.cluster.membership.block import MembershipBlock
+from coterie._core.codec.hooks import ENCODER
 from coterie._core.codec.records import record_decoder
-from coterie._core.codec.values import ENCODER
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.ports.log import Stored
 from coterie.errors import CoterieError

@@ -6,8 +6,8 @@ from typing import Any
 
 import msgspec
 
+from coterie._core.codec.hooks import ENCODER
 from coterie._core.codec.records import record_decoder
-from coterie._core.codec.values import ENCODER
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.maps.prefixes import declarations_prefix, entries_prefix, wrong_map_kind_error
 from coterie._core.ports.store import ABSENT

@@ -11,9 +11,9 @@ from contextlib import suppress
 
 import msgspec
 
+from coterie._core.codec.hooks import ENCODER
 from coterie._core.codec.payloads import PayloadHook
 from coterie._core.codec.records import record_decoder
-from coterie._core.codec.values import ENCODER
 from coterie._core.ports.entropy import Entropy
 from coterie._core.ports.store import Check, Commit, Put, Store, version_of
 from coterie._core.storage.commits import piece_bytes

@@ -9,8 +9,8 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from pathlib import Path
 
+from coterie._core.codec.hooks import ENCODER
 from coterie._core.codec.payloads import PayloadHook
-from coterie._core.codec.values import ENCODER
 from coterie._core.concurrency.forks import keep_from_children, return_to_children
 from coterie._core.concurrency.threads import run_in_own_thread
 from coterie._core.ports.entropy import Entropy

@@ -163,6 +163,9 @@ def _patch_datetime(patches: Patches) -> None:
             attributes[name] = method
             ctypes.pythonapi.PyType_Modified(ctypes.py_object(owner))
 
+        # A step takes its name and the type of its result from the function.
+        simulated.__annotations__ = {}
+        simulated.__name__, simulated.__qualname__ = name, f"{owner.__name__}.{name}"
         exchange(classmethod(simulated))
         patches.on_close(exchange, original)
 

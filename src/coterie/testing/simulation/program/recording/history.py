@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from coterie._core.codec import as_plain_data
 from coterie._core.maps.deadlines import without_deadline
 from coterie._core.ports.context import Principal
 from coterie._core.ports.store import ABSENT, Check, Commit, Entry, Fence, Put
@@ -396,6 +397,6 @@ class SimulationHistory:
 def text_of(value: bytes) -> str:
     """Return a stored value in a few characters, for reports."""
     try:
-        return show(msgspec.msgpack.decode(without_deadline(value)), _SHOWN)
+        return show(as_plain_data(without_deadline(value)), _SHOWN)
     except msgspec.DecodeError, UnicodeDecodeError, ValueError:
         return show(repr(value), _SHOWN)
