@@ -1,6 +1,6 @@
 """Draws types and values from seeds, and prints what this release of Coterie makes of each.
 
-    python random_values.py FIRST_SEED COUNT
+    python random_values.py FIRST_SEED COUNT < OUTPUT_OF_ANOTHER_RELEASE
 
 Some values are spoiled, so that they would lose data. Run it with a fixed `PYTHONHASHSEED`.
 """
@@ -204,20 +204,33 @@ def outcome(work: Callable[[], bytes]) -> str:
         return f"{type(error).__name__}: {error}"
 
 
-def outcomes(seed: int) -> dict[str, str]:
+def outcomes(seed: int, of_other: dict[str, str]) -> dict[str, str]:
     generator = Generator(seed)
     try:
         kind = generator.kind(3)
         value = [kind.draw() for _ in range(3)]
     except ValueError, TypeError:  # Pydantic refuses a spoiled part.
         return {}
+    codec = codec_for(list[kind.type])
+    try:
+        stored = codec.encode(value).hex()
+    except TypeError, ValueError:
+        stored = ""
+
+    def read(written: str) -> str:
+        return outcome(lambda: repr(codec.decode(bytes.fromhex(written))).encode())
+
     return {
         "digest": outcome(lambda: canonical(value)),
         "digest with defaults": outcome(lambda: ENCODER.encode(with_explicit_defaults(value))),
-        "stored": outcome(lambda: codec_for(list[kind.type]).encode(value)),
+        "stored": stored,
+        "read": read(stored),
+        "read from other": read(of_other.get("stored", "")),
     }
 
 
 if __name__ == "__main__":
     first, count = map(int, sys.argv[1:])
-    print(json.dumps({seed: outcomes(seed) for seed in range(first, first + count)}))
+    other = json.load(sys.stdin)
+    seeds = range(first, first + count)
+    print(json.dumps({seed: outcomes(seed, other.get(str(seed), {})) for seed in seeds}))
