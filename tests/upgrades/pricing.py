@@ -1,11 +1,13 @@
 """Sends a `Decimal` under `Any` to a task that says what it got. The argument names the part to play."""
 
 import asyncio
+import os
 import sys
+from contextlib import AsyncExitStack
 from decimal import Decimal
 from typing import Any
 
-from coterie import App
+from coterie import App, Node, NodeConfig
 from coterie.errors import DeadlineExceeded
 
 app = App("pricing")
@@ -18,7 +20,12 @@ async def show(row: dict[str, Any]) -> str:
 
 async def main(part: str) -> None:
     row = {"price": Decimal(12)}
-    async with app.connect() if part in {"ask", "start"} else app.node():
+    async with AsyncExitStack() as stack:
+        if part not in {"ask", "start"}:
+            node = Node(app, NodeConfig(engine=os.environ["COTERIE_ENGINE"], http="off"))
+            await node.start()
+            stack.push_async_callback(node.close)
+        await stack.enter_async_context(app.connect())
         if part == "serve":
             print("ready", flush=True)
             await asyncio.to_thread(sys.stdin.read)

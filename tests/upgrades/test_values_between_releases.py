@@ -64,7 +64,7 @@ def test_a_new_form_is_written_only_after_the_upgrade_and_waits_during_a_rollbac
     variables = environment(f"sqlite:///{tmp_path}/engine.db")
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
     with subprocess.Popen(command("serve", old=True), cwd=tmp_path, env=variables, **pipes) as old_node:
-        old_node.stdout.readline()
+        assert old_node.stdout.readline()
         assert run("ask", old=False) == "'12'"
     run("start", old=False)
     assert run("try", old=True) == "not run"

@@ -9,7 +9,9 @@ import math
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Callable
 from decimal import Decimal
+from operator import mul
 from pathlib import Path, PurePosixPath
+from types import MappingProxyType
 from typing import Annotated, Any, Literal, NamedTuple, TypedDict
 from uuid import UUID
 from zoneinfo import ZoneInfo
@@ -78,7 +80,11 @@ class Box[T]:
     content: T
 
 
-class Page[T](pydantic.BaseModel):
+class Model(pydantic.BaseModel, arbitrary_types_allowed=True):
+    pass
+
+
+class Page[T](Model):
     items: list[T]
 
 
@@ -157,7 +163,7 @@ def _untyped_containers(parts: st.SearchStrategy[Drawn]) -> st.SearchStrategy[Dr
 _UNTYPED_LEAVES = mostly(
     st.one_of(
         kept(_STANDARD),
-        kept(MONEY | ARRAYS),
+        kept(MONEY | ARRAYS | st.just(pydantic.HttpUrl("https://shop.example/a"))),
         becomes(TEXTS.map(SafeText), str.__str__) | becomes(st.just(Size.SMALL), int),
     ),
     doubtful(st.sampled_from([Colour.RED, Box(1), Page[int](items=[])]), "no annotation"),
@@ -181,6 +187,8 @@ SCALARS = [
     Kind(Literal["a", 1], kept(st.sampled_from(["a", 1]))),
     Kind(int | Decimal, kept(INTS | DECIMALS)),
     Kind(float | Decimal, kept(st.floats() | DECIMALS)),
+    Kind(Money, kept(MONEY)),
+    Kind(np.ndarray, kept(ARRAYS)),
     ANY_IN_MODELS,
 ]
 _LOOSE = [
@@ -196,15 +204,14 @@ _LOOSE = [
         mostly(kept(st.integers(0, 9)), doubtful(st.just(-1), "another type")),
         False,
     ),
-    Kind(Money, kept(MONEY), False),
-    Kind(np.ndarray, kept(ARRAYS), False),
+    Kind(Decimal, becomes(st.floats(-9, 9), lambda number: Decimal(str(number))), False),
 ]
 """Types whose values are converted on their way, or that only Coterie knows."""
 _KEYS = [each for each in SCALARS if each.type in {int, str, UUID, dt.date, Colour}]
 
 
 def list_of(item: Kind) -> Kind:
-    lists = st.lists(item.values, max_size=3)
+    lists = st.builds(mul, st.lists(item.values, max_size=3), st.sampled_from([1, 1, 8]))
     return Kind(list[item.type], lists.map(lambda items: built(items, list)), item.fits_models)
 
 
@@ -295,7 +302,7 @@ def typed_dict_of(kinds: list[Kind]) -> Kind:
 
 def model_of(kinds: list[Kind], validator: Callable[[str], str] | None, *, sets_note: bool) -> Kind:
     note = Annotated[str, pydantic.AfterValidator(validator)] if validator else str
-    cls = pydantic.create_model(_name("Model"), note=(note, "a note"), **dict(_fields(kinds)))
+    cls = pydantic.create_model(_name("Model"), __base__=Model, note=(note, "a note"), **dict(_fields(kinds)))
     subclass = pydantic.create_model(_name("Derived"), __base__=cls, more=(int, 1))
     given = {"note": " A Note"} if sets_note else {}
     values = mostly(
@@ -349,7 +356,9 @@ def _dataclasses(parts: st.SearchStrategy[Kind], *, is_struct: bool = False) -> 
 
 def _composed(parts: st.SearchStrategy[Kind]) -> st.SearchStrategy[Kind]:
     fields = st.lists(parts, min_size=1, max_size=3)
-    mappings = st.sampled_from([dict, OrderedDict, frozendict, lambda given: defaultdict(int, given)])
+    mappings = st.sampled_from(
+        [dict, OrderedDict, frozendict, MappingProxyType, lambda given: defaultdict(int, given)]
+    )
     return st.one_of(
         *(parts.map(each) for each in (list_of, list_from_tuples, optional, box_of)),
         *(fields.map(each) for each in (named_tuple_of, typed_dict_of)),

@@ -4,6 +4,7 @@ import asyncio
 import re
 from collections.abc import Awaitable, Callable
 from contextlib import aclosing
+from dataclasses import dataclass
 from typing import Any
 
 import pytest
@@ -25,6 +26,8 @@ pytestmark = pytest.mark.ci
 type Way = Callable[[Any], Awaitable[Any]]
 
 ONCE = Retry(attempts=1)
+ERROR = "field of an error"
+"""This way cannot refuse a value."""
 
 
 def check(drawn: Drawn, way: str, arrived: Any = None, refusal: Exception | None = None) -> None:
@@ -105,7 +108,22 @@ class Program:
         async def mapped(value: Any) -> None:
             assert [each async for each in (await take.map([value])).results()] == [None]
 
+        @self.app.error
+        @dataclass
+        class Declined(Exception):
+            value: tp
+
+        @self.app.task(retry=ONCE)
+        async def decline() -> None:
+            raise Declined(self.outgoing)
+
+        async def raised(_: Any) -> Any:
+            with pytest.raises(Declined) as caught:
+                await decline()
+            return caught.value.value
+
         self.ways |= {
+            ERROR: raised,
             "argument": self._through(take),
             "input of a batch": self._through(mapped),
             "result": lambda _: give(),
@@ -220,7 +238,7 @@ def test_a_value_arrives_on_every_way(types: int) -> None:
         async def send_all() -> None:
             async with Cluster(program.app, nodes=1):
                 for drawn in case[1]:
-                    for way in program.ways:
+                    for way in sorted(program.ways.keys() - {ERROR if drawn.reasons else None}):
                         try:
                             check(drawn, way, await program.send(way, drawn.sent))
                         except (InvalidArgument, Parked, RemoteError) as refusal:

@@ -9,6 +9,7 @@ Read the modules in this order:
 
     values       `Codec`, which ties the others together, and the rule that it keeps
     writers      turns a value of a declared type into plain data, and decides what must be checked
+    bulk         its shortcut for long lists
     untyped      the same where the type is `Any`; `tags` stores the types of such values
     differences  compares a value with the copy that a reader would get
     conversions  the classes that are stored as another type

@@ -44,6 +44,11 @@ class Conversion(NamedTuple):
     is_exact: bool = False
     """Whether `load` is known to restore all that `dump` was given."""
 
+    @property
+    def name(self) -> str:
+        """The name by which a value under `Any` refers to the class."""
+        return f"{self.cls.__module__}:{self.cls.__qualname__}"
+
 
 _BY_CLASS: dict[type, Conversion] = {}
 _BY_NAME: dict[str, Conversion] = {}
@@ -89,7 +94,7 @@ def _has_a_form(cls: type) -> bool:
 
 def _register(conversion: Conversion) -> None:
     _BY_CLASS[conversion.cls] = conversion
-    _BY_NAME[conversion.cls.__qualname__] = conversion
+    _BY_NAME[conversion.name] = conversion
 
 
 def conversion_of(tp: object) -> Conversion | None:
@@ -107,10 +112,13 @@ def conversion_of(tp: object) -> Conversion | None:
 
 
 def conversion_named(name: str) -> Conversion | None:
-    """Return the conversion that was last declared for a class of this name."""
-    if name == "ndarray":
+    """Return the conversion of a class by its name. The class may have moved, if no other has its name."""
+    if name == "numpy:ndarray":
         _register_arrays()
-    return _BY_NAME.get(name)
+    if name in _BY_NAME:
+        return _BY_NAME[name]
+    moved = [each for each in _BY_NAME.values() if each.cls.__qualname__ == name.partition(":")[2]]
+    return moved[0] if len(moved) == 1 else None
 
 
 def portable_type(tp: object) -> Any:

@@ -1,15 +1,19 @@
 """Type introspection: msgspec's descriptions of types, extended with the fields of pydantic models."""
 
 import dataclasses
+import datetime as dt
 import functools
 import sys
 import zlib
-from collections.abc import Iterator, Mapping, Set
+from collections.abc import Iterable, Iterator, Mapping, Set
 from contextlib import suppress
-from types import NoneType
+from decimal import Decimal
+from inspect import getattr_static
+from types import MemberDescriptorType, NoneType
 from typing import Annotated, Any, Union, get_args, get_origin, get_type_hints
+from uuid import UUID
 
-from msgspec import Meta, inspect
+from msgspec import Meta, inspect, msgpack
 lazy from pydantic import AliasPath, BaseModel
 
 from .annotations import unaliased, with_types
@@ -23,6 +27,20 @@ UNSET_KEY = "__unset__"
 DICTS = (inspect.DictType, inspect.FrozenDictType)
 LISTS = (inspect.ListType, inspect.SetType, inspect.FrozenSetType, inspect.VarTupleType)
 _LIMITS = ("gt", "ge", "lt", "le", "multiple_of", "min_length", "max_length")
+SCALARS: dict[type, type] = {
+    inspect.NoneType: NoneType,
+    inspect.BoolType: bool,
+    inspect.IntType: int,
+    inspect.FloatType: float,
+    inspect.StrType: str,
+    inspect.DecimalType: Decimal,
+    inspect.UUIDType: UUID,
+    inspect.DateType: unfrozen(dt.date) or dt.date,
+    inspect.TimeDeltaType: dt.timedelta,
+    inspect.ExtType: msgpack.Ext,
+}
+"""The classes whose instances msgspec always reads as it has written them, by their description."""
+_CONSTRAINTS = (*_LIMITS, "pattern", "tz")
 _DESCRIPTIONS = (inspect.Type, inspect.Field)
 _NO_TYPES = {"cls", "default", "default_factory"}
 """The attributes of a type description that hold application objects rather than nested descriptions."""
@@ -287,3 +305,21 @@ def described(tp: Any) -> inspect.Type | None:
     except TypeError, NameError:  # For instance a union of models, which msgspec cannot tell apart.
         types = tuple(info for part in get_args(tp) if (info := described(part)) is not None)
         return inspect.UnionType(types) if types else None
+
+
+def scalar_class(info: inspect.Type) -> type | None:
+    """Return the class of a type whose instances msgspec always reads as it has written them, or None."""
+    if has_constraints(info):
+        return None
+    return info.cls if isinstance(info, inspect.EnumType) else SCALARS.get(type(info))
+
+
+def has_constraints(info: inspect.Type) -> bool:
+    """Return whether a reader may reject a value of the right class."""
+    return any(getattr(info, name, None) is not None for name in _CONSTRAINTS)
+
+
+def has_descriptors(cls: type, names: Iterable[str]) -> bool:
+    """Return whether setting one of these fields runs code of the user's."""
+    attributes = (type(getattr_static(cls, name, None)) for name in names)
+    return any(hasattr(each, "__set__") and each is not MemberDescriptorType for each in attributes)

@@ -74,7 +74,8 @@ class Difference(NamedTuple):
         if self.owner is not None and hasattr(self.owner, "__post_init__"):
             return (
                 f"each reader runs `{type_name(self.owner)}.__post_init__` again, which would change the "
-                f"value; make that change in a class method, or in a default_factory{where}"
+                "value; convert in a class method, make a derived field a property, and normalize what you "
+                f"assign later{where}"
             )
         return f"a {given} would arrive with another value{where}"
 
@@ -105,7 +106,7 @@ class _Comparison:
             return None
         if _field_names(cls) is not None:
             return self._in_record(sent, read)
-        if isinstance(read, _MAPPINGS) and isinstance(sent, _MAPPINGS):
+        if isinstance(read, _MAPPINGS) and isinstance(sent, Mapping):
             return self._in_mapping(sent, read)
         if isinstance(read, _COLLECTIONS) and isinstance(sent, _COLLECTIONS) and not hasattr(sent, "_fields"):
             return self._in_collection(sent, read)
@@ -135,7 +136,7 @@ class _Comparison:
             return self._in_collection(sent, read[: len(sent)])
         if is_model(cls) and type(sent) in {dict, frozendict, list, *PLAIN}:
             return None  # Parsing plain data is what a model is for.
-        if not isinstance(sent, _MAPPINGS):
+        if not isinstance(sent, Mapping):
             return Difference(sent, read)
         copies = self._fields(read)
         if isinstance(read, msgspec.Struct):
@@ -162,7 +163,7 @@ class _Comparison:
         copies: Iterable[object] = read.values() if is_in_order else (read.get(key, _ABSENT) for key in sent)
         for (key, held), copy in zip(sent.items(), copies, strict=True):
             if (found := self.find(held, copy)) is not None:
-                return found.within(f".{key}")
+                return found.within(f".{key}", dict if copy is _ABSENT else None)
         return None if len(sent) == len(read) else Difference(sent, read)
 
     def _in_collection(self, sent: Any, read: Any) -> Difference | None:
@@ -210,7 +211,7 @@ class _Comparison:
             return False
         cls: Any = type(sent)
         if cls.__eq__ is object.__eq__:
-            return not self.find(getattr(sent, "__dict__", None), getattr(read, "__dict__", None))
+            return not self.find(object.__getstate__(sent), object.__getstate__(read))
         is_equal = sent == read
         # The `==` of an array or a table gives no verdict, and a value that holds NaN is unequal to itself.
         return is_equal is not False or (sent == sent) is False  # noqa: PLR0124
@@ -229,8 +230,8 @@ def _without_numpy(read: object) -> object:
 
 def _is_conversion(sent: Any, read: Any) -> bool:
     """Return whether `read` is `sent` in the form of another type, with nothing lost."""
-    if isinstance(sent, (int, float)) and isinstance(read, _NUMBERS):
-        return _are_nan(sent, read) or sent == read or str(sent) == str(read)  # As for 0.1 as a `Decimal`.
+    if type(sent) in {int, float} and isinstance(read, _NUMBERS):
+        return _are_nan(sent, read) or read in {sent, Decimal(str(sent))}  # As for 0.1 as a `Decimal`.
     if isinstance(sent, _BINARY) and isinstance(read, _BINARY):
         return bytes(sent) == bytes(read)
     if scalar_type(type(read)) is str:  # A path.
@@ -256,7 +257,11 @@ def _data_of(value: object) -> bytes:
 
 def is_same_class(one: type, other: type) -> bool:
     """Return whether two classes are one, or differ only in type arguments, or in their import."""
-    return one is other or one.__name__.partition("[")[0] == other.__name__.partition("[")[0]
+    if one is other:
+        return True
+    if "[" not in one.__name__ + other.__name__ and issubclass(one, other):
+        return False
+    return one.__name__.partition("[")[0] == other.__name__.partition("[")[0]
 
 
 def arrives_as_base(given: type, declared: type) -> str:

@@ -7,12 +7,14 @@ were not set.
 import dataclasses
 from collections import deque
 from collections.abc import Callable
-from functools import lru_cache
+from functools import cache, lru_cache
 from typing import Any
 
 import msgspec
 lazy from pydantic import BaseModel
+lazy from pydantic.json_schema import GenerateJsonSchema
 
+from .conversions import conversion_of
 from .descriptions import UNSET_KEY, fields_of, is_model, names_in_data
 from .differences import find_difference
 from .hooks import ENCODER
@@ -43,7 +45,13 @@ _OWN_CODE = (
 )
 _PLAIN_CONFIG = {
     *("title", "strict", "validate_by_name", "validate_by_alias", "serialize_by_alias", "from_attributes"),
-    *("extra_fields_behavior", "validate_default", "hide_input_in_errors", "revalidate_instances"),
+    *(
+        "extra_fields_behavior",
+        "validate_default",
+        "hide_input_in_errors",
+        "arbitrary_types_allowed",
+        "revalidate_instances",
+    ),
 }
 
 
@@ -214,3 +222,14 @@ def _models_in(value: Any, path: str = "") -> list[tuple[str, BaseModel]]:
             if type(held) not in ATOMS:
                 found += _models_in(held, f"{path}[{index}]")
     return found
+
+
+@cache
+def schema_generator() -> type[GenerateJsonSchema]:
+    """Return pydantic's generator of JSON schemas, extended with the classes that have a conversion."""
+
+    class WithConversions(GenerateJsonSchema):
+        def is_instance_schema(self, schema: Any) -> dict[str, Any]:
+            return {} if conversion_of(schema["cls"]) else super().is_instance_schema(schema)
+
+    return WithConversions

@@ -7,6 +7,7 @@ knows nothing of tags would hand the extension itself to the application. So byt
 
 import datetime as dt
 import pathlib
+import re
 import uuid
 from collections import deque
 from collections.abc import Callable, Sequence
@@ -14,6 +15,7 @@ from decimal import Decimal
 from typing import Any
 
 import msgspec
+lazy import pydantic
 
 from .conversions import conversion_named
 from .descriptions import decodable
@@ -47,6 +49,15 @@ _LOADERS: dict[str, Callable[[Any], object]] = {
     **{cls.__name__: cls.fromisoformat for cls in AS_ISO_TEXT},  # type: ignore[attr-defined]
     **{cls.__name__: cls for cls in (*AS_TEXT, *AS_KEYS, deque)},
 }
+_OF_PYDANTIC = re.compile(r"[A-Z][A-Za-z]*(Url|Dsn)|Secret(Str|Bytes)")
+"""The classes that `model_dump` leaves in its result, and that their constructor restores."""
+
+
+def is_of_pydantic(cls: type) -> bool:
+    """Return whether `cls` is one of pydantic's URLs or secrets."""
+    if not (cls.__module__.startswith("pydantic.") and _OF_PYDANTIC.fullmatch(cls.__name__)):
+        return False
+    return getattr(pydantic, cls.__name__, None) is cls
 
 
 def tag(name: str, data: object) -> msgspec.msgpack.Ext:
@@ -62,13 +73,15 @@ def tag_reader(dec_hook: Callable[[type, Any], object]) -> Callable[[int, memory
             return msgspec.msgpack.Ext(code, bytes(encoded))
         name, data = decode(encoded)
         try:
+            if _OF_PYDANTIC.fullmatch(name):
+                return getattr(pydantic, name)(data)
             if not name.startswith(CONVERTED):
                 return _LOADERS[name](data)
             conversion = conversion_named(name.removeprefix(CONVERTED))
             if conversion is None:
                 raise msgspec.ValidationError(f"this process has no store_as for the class {name[1:]}")
             return conversion.load(msgspec.convert(data, decodable(conversion.stored), dec_hook=dec_hook))
-        except (KeyError, TypeError, ValueError, ArithmeticError) as error:
+        except (KeyError, TypeError, ValueError, ArithmeticError, AttributeError, ImportError) as error:
             raise msgspec.ValidationError(f"a stored {name!r:.60} cannot be restored: {error}") from error
 
     decode = msgspec.msgpack.Decoder(tuple[str, Any], ext_hook=read_tag).decode

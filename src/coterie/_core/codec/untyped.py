@@ -4,7 +4,7 @@ import dataclasses
 import datetime as dt
 import enum
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Any
 from uuid import UUID
 
@@ -15,11 +15,11 @@ from .columns import PLAIN
 from .conversions import Conversion, conversion_named, conversion_of
 from .descriptions import is_model
 from .foreign import scalar_type, to_scalar
-from .hooks import AsKey, type_name, unsupported
+from .hooks import AsKey, encode_hook, type_name, unsupported
 from .shapes import MAX_OWN_DEPTH, too_deep
 from .walks import Check, Walk
 
-FIXED_SIZE = frozenset({int, bool, float, type(None)})
+FIXED_SIZE: frozenset[type] = frozenset({int, bool, float, type(None)})
 DATETIME: Any = tags.AS_ISO_TEXT[1]
 _TIME: Any = tags.AS_ISO_TEXT[2]
 _ONLY_STR = frozenset({str})
@@ -77,7 +77,7 @@ def _write_other(value: Any, walk: Walk, depth: int) -> object:
     if cls in FIXED_SIZE:
         return value
     if cls in _TEXTS:
-        walk.spend(len(value), depth)  # type: ignore[arg-type]
+        walk.spend(len(value), depth)
         return value
     if cls is DATETIME and value.utcoffset() == _NO_OFFSET:
         return value
@@ -91,6 +91,9 @@ def _write_other(value: Any, walk: Walk, depth: int) -> object:
         return value
     if walk.is_in_dump:
         return write_unchecked(value)
+    if tags.is_of_pydantic(cls):
+        data = write_any(encode_hook(value), walk, depth)
+        return tags.tag(cls.__name__, data) if walk.may_tag(cls, has_older_form=True) else data
     return write_any(_as_standard(value), walk, depth)
 
 
@@ -108,7 +111,7 @@ def _write_scalar(value: Any, walk: Walk, depth: int) -> object:
     if not walk.may_tag(cls, has_older_form=has_older_form):
         return value
     written = tags.tag(cls.__name__, data)
-    walk.spend(len(written.data), depth)
+    walk.spend(memoryview(written.data).nbytes, depth)
     return written
 
 
@@ -121,7 +124,7 @@ def _write_collection(value: Any, walk: Walk, depth: int) -> object:
 
 
 def _write_converted(value: Any, conversion: Conversion, walk: Walk, depth: int) -> object:
-    name = conversion.cls.__qualname__
+    name = conversion.name
     if conversion_named(name) is not conversion:
         raise needs_annotation(conversion.cls)
     walk.may_tag(conversion.cls, has_older_form=False)
@@ -149,7 +152,7 @@ def as_base_class(value: Any) -> Any:
 def _as_standard(value: Any) -> object:
     """Return the standard value that `value` may arrive as. Raises `TypeError` if something would be lost."""
     cls = type(value)
-    if isinstance(value, (dict, frozendict)):
+    if isinstance(value, Mapping):
         return dict(value)
     if isinstance(value, (list, tuple)) and not hasattr(cls, "_fields"):
         return list(value)
@@ -178,7 +181,7 @@ def write_unchecked(value: Any) -> object:
     cls = type(value)
     if cls in PLAIN:
         return value
-    if isinstance(value, (dict, frozendict)):
+    if isinstance(value, Mapping):
         return {as_key(write_unchecked(key)): write_unchecked(held) for key, held in value.items()}
     if isinstance(value, (list, tuple, set, frozenset, deque)):
         return [write_unchecked(item) for item in value]

@@ -11,7 +11,7 @@ from typing import Any
 import msgspec
 
 from .descriptions import UNSET_KEY, parts
-from .hooks import ENCODER, UNENCODABLE, UNREADABLE, encode_hook
+from .hooks import UNENCODABLE, UNREADABLE, encode_hook
 from .tags import as_plain_data, is_sealed, sealed, unsealed
 from .unknown import Find, field_finder
 from .values import Codec
@@ -42,7 +42,7 @@ class UnknownFields:
         if places:
             places.pop(key, None)
         try:
-            if self._is_all_in(stored, value):
+            if self._codec.has_all_of(stored, value):
                 return
             if self._find is ...:
                 self._find = field_finder(self._codec.info, trust_validators=False)
@@ -66,17 +66,13 @@ class UnknownFields:
             return written
         try:
             value = self._codec.read(stored)
-            if self._is_all_in(stored, value):
+            if self._codec.has_all_of(stored, value):
                 return written
             known = self._codec.encode_unchecked(value)
             merged = _encode(self._merge(*(_decode(unsealed(each)) for each in (stored, known, written))))
             return sealed(merged) if is_sealed(stored) or is_sealed(written) else merged
         except (*UNREADABLE, *UNENCODABLE):
             return written  # This version cannot read the old value, so the new value replaces it.
-
-    def _is_all_in(self, stored: bytes, value: object) -> bool:
-        """Return True only if `value` has all that is in `stored`. The first test is quicker."""
-        return ENCODER.encode(value) == stored or self._codec.encode_unchecked(value) == stored
 
     def _merge(self, old: object, known: object, new: object) -> object:
         """Return `new` plus the fields that `old` has and `known` lacks.

@@ -30,7 +30,9 @@ class Check(enum.IntEnum):
     NOTHING = 0
     DECODE = 1
     """The reader may reject the value, but cannot change it."""
-    COMPARE = 2
+    REBUILD = 2
+    """The value has its declared types, but the reader runs code of the user's, which may change it."""
+    COMPARE = 3
     """The reader may change the value."""
 
 
@@ -74,6 +76,14 @@ class Walk:
             )
         if not self._visits:
             check_shape(self._root)
+
+    def attempt[T](self, test: Callable[[T, Walk], bool], values: T) -> bool:
+        """Return the verdict of a test that accounts for `values`. If it fails, nothing is spent."""
+        room = self._room
+        if test(values, self):
+            return True
+        self._room = room
+        return False
 
     def require(self, check: Check) -> None:
         """Ask for at least this check."""

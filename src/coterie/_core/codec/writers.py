@@ -9,26 +9,36 @@ All fields are written, including those that equal their default, because the re
 
 import dataclasses
 import datetime as dt
-import inspect as python_inspect
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from decimal import Decimal
 from functools import lru_cache, partial
 from operator import attrgetter, itemgetter
-from types import MemberDescriptorType, NoneType
+from types import NoneType
 from typing import Any, NamedTuple, get_origin
-from uuid import UUID
 
 import msgspec
 from msgspec import inspect
 
+from .bulk import MIN_VALUES, AreExact, exactness_of
 from .columns import field_values
 from .conversions import Conversion, conversion_of
 from .defaults import has_wrong_none
-from .descriptions import DICTS, LISTS, TYPE_KEY, ChoiceType, decodable, fields_of, is_model, type_info
+from .descriptions import (
+    DICTS,
+    LISTS,
+    SCALARS,
+    TYPE_KEY,
+    ChoiceType,
+    decodable,
+    fields_of,
+    has_constraints,
+    has_descriptors,
+    is_model,
+    type_info,
+)
 from .differences import arrives_as_base, is_same_class
-from .foreign import scalar_type, to_scalar, unfrozen
+from .foreign import scalar_type, to_scalar
 from .models import dump_model, is_plain_model, load_model, with_unset_fields
 from .shapes import check_shape
 from .untyped import (
@@ -43,24 +53,10 @@ from .untyped import (
 from .walks import Check, NotPlain, Walk, Write
 
 _COLLECTIONS = (list, tuple, set, frozenset, deque)
-_MAPPINGS = (dict, frozendict)
+_MAPPINGS = (dict, frozendict, Mapping)
 _BINARY = frozenset({bytes, bytearray, memoryview})
 _EXACT_FLOATS = 2**53
 """A `float` can hold every integer up to this size."""
-_SCALARS: dict[type, type] = {
-    inspect.NoneType: NoneType,
-    inspect.BoolType: bool,
-    inspect.IntType: int,
-    inspect.FloatType: float,
-    inspect.StrType: str,
-    inspect.DecimalType: Decimal,
-    inspect.UUIDType: UUID,
-    inspect.DateType: unfrozen(dt.date) or dt.date,
-    inspect.TimeDeltaType: dt.timedelta,
-    inspect.ExtType: msgspec.msgpack.Ext,
-}
-"""The classes whose instances msgspec always reads as it has written them, by their description."""
-_CONSTRAINTS = ("gt", "ge", "lt", "le", "multiple_of", "min_length", "max_length", "pattern", "tz")
 
 
 class Writer(NamedTuple):
@@ -71,6 +67,7 @@ class Writer(NamedTuple):
     write: Write
     classes: frozenset[type] = frozenset()
     """The further classes that the type declares. A union chooses its member by them."""
+    are_exact: AreExact | None = None
 
 
 _UNTYPED = Writer(frozenset({NoneType, bool, int, float, str}), write_any)
@@ -114,7 +111,7 @@ class _Builder:
         if isinstance(info, inspect.Metadata):
             return self.build(info.type)
         writer = self._unconstrained(info)
-        if all(getattr(info, name, None) is None for name in _CONSTRAINTS):
+        if not has_constraints(info):
             return writer
 
         def write(value: object, walk: Walk, depth: int) -> object:
@@ -129,16 +126,19 @@ class _Builder:
         if isinstance(info, inspect.UnionType):
             return self._union(info)
         if isinstance(info, LISTS):
-            return _collection(self.build(info.item_type), info)
+            return _collection(self._of_many(info.item_type), info)
         if isinstance(info, inspect.TupleType):
             return _fixed_tuple([self.build(each) for each in info.item_types])
         if isinstance(info, DICTS):
-            return _mapping(self.build(info.key_type), self.build(info.value_type))
+            return _mapping(self.build(info.key_type), self._of_many(info.value_type))
         if hasattr(info, "fields"):
             return self.record(info)
         if isinstance(info, inspect.CustomType):
             return self._custom(info)
         return _scalar(info)
+
+    def _of_many(self, info: inspect.Type) -> Writer:
+        return self.build(info)._replace(are_exact=exactness_of(info))
 
     def _custom(self, info: inspect.CustomType) -> Writer:
         if is_model(info.cls):
@@ -178,7 +178,7 @@ def _scalar(info: Any) -> Writer:
         return Writer(frozenset(), _write_time, frozenset({dt.time}))
     if isinstance(info, (inspect.BytesType, inspect.ByteArrayType, inspect.MemoryViewType)):
         return Writer(frozenset(), _write_binary, _BINARY)
-    cls = info.cls if isinstance(info, inspect.EnumType) else _SCALARS[type(info)]
+    cls = info.cls if isinstance(info, inspect.EnumType) else SCALARS[type(info)]
 
     def write(value: Any, walk: Walk, depth: int) -> object:
         plain: Any = value if type(value) is cls else as_base_class(value)
@@ -186,7 +186,7 @@ def _scalar(info: Any) -> Writer:
             return float(plain)
         if type(plain) is not cls:
             return _write_mismatch(plain, walk, depth)
-        if cls is str:
+        if isinstance(plain, str):
             walk.spend(len(plain), depth)
         return plain
 
@@ -267,7 +267,7 @@ def _converted(conversion: Conversion) -> Writer:
 
 def _write_items(items: Any, writer: Writer, walk: Walk, depth: int) -> Any:
     """Return the data of the items of a container. That is `items` itself if they need no change."""
-    kept, write, _ = writer
+    kept, write, _, are_exact = writer
     classes = set(map(type, items))
     size = len(items)
     if str in classes and str in kept:
@@ -276,6 +276,8 @@ def _write_items(items: Any, writer: Writer, walk: Walk, depth: int) -> Any:
         )
     walk.spend(size, depth)
     if classes <= kept:
+        return items
+    if are_exact and len(items) >= MIN_VALUES and walk.attempt(are_exact, [*items]):
         return items
     depth += 1
     return [each if type(each) in kept else write(each, walk, depth) for each in items]
@@ -328,7 +330,7 @@ def _write_fields(values: Sequence[Any], writers: Sequence[Writer], walk: Walk, 
     walk.spend(len(writers), depth)
     data = list(values)
     size = at = 0
-    for kept, write, _ in writers:
+    for kept, write, _, _ in writers:
         value = data[at]
         cls = type(value)
         if cls not in kept:
@@ -411,9 +413,12 @@ class _Record:
         for field, writer in zip(self._fields, writers, strict=True):
             # With `note: str = None`, a reader would reject the default, so it is left out.
             omits_none = has_wrong_none(field) and not (self._is_array or self._is_model)
-            if omits_none or field.default is msgspec.UNSET:
+            # msgspec describes a default of `UNSET` as none at all.
+            has_no_default = field.default is field.default_factory is msgspec.NODEFAULT
+            if omits_none or field.default is msgspec.UNSET or (has_no_default and not field.required):
                 self._may_omit = True
-                writer = writer._replace(write=partial(_write_or_omit, field.default, writer.write))  # noqa: PLW2901
+                omitted = None if omits_none else msgspec.UNSET
+                writer = writer._replace(write=partial(_write_or_omit, omitted, writer.write))  # noqa: PLW2901
             self._writers.append(writer)
 
     def write(self, value: Any, walk: Walk, depth: int) -> object:
@@ -425,7 +430,7 @@ class _Record:
         except AttributeError, KeyError:  # A field has no value.
             return _write_mismatch(value, walk, depth)
         if self._runs_code:
-            walk.check = Check.COMPARE
+            walk.require(Check.REBUILD)
         elif self._is_model and len(value.__pydantic_fields_set__) < len(values):
             walk.has_unset_fields = True
         return self._assemble(_write_fields(values, self._writers, walk, depth))
@@ -493,10 +498,7 @@ def _runs_code_when_read(cls: type, names: Sequence[str]) -> bool:
     """Return whether building a record runs code of the user's, which may change or reject its fields."""
     if hasattr(cls, "__post_init__") or hasattr(cls, "__attrs_attrs__"):
         return True
-    if not dataclasses.is_dataclass(cls):
-        return False
-    attributes = (type(python_inspect.getattr_static(cls, name, None)) for name in names)
-    return any(hasattr(each, "__set__") and each is not MemberDescriptorType for each in attributes)
+    return dataclasses.is_dataclass(cls) and has_descriptors(cls, names)
 
 
 def _model(cls: Any) -> Writer:
