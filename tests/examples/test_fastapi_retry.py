@@ -21,6 +21,7 @@ EXAMPLES = Path(__file__).parents[2] / "examples"
 def client(tmp_path: Path) -> Iterator[httpx.Client]:
     """Serve the example, with its output in `printed`. Requests wait in the socket until it has started."""
     environment = {name: value for name, value in os.environ.items() if not name.startswith("COTERIE_")}
+    environment["COTERIE_DATA"] = ".coterie"  # The default would leave a link beside the program.
     command = [sys.executable, "-m", "uvicorn", f"--app-dir={EXAMPLES}", "fastapi_retry:api"]
     with socket.create_server(("127.0.0.1", 0)) as listener, (tmp_path / "printed").open("w") as printed:
         url = f"http://127.0.0.1:{listener.getsockname()[1]}"

@@ -28,6 +28,7 @@ BROKEN = Path(__file__).with_name("broken_shops")
 def how(*arguments: str, cwd: Path) -> dict[str, Any]:
     """Return how the main job is started."""
     environment = {name: value for name, value in os.environ.items() if not name.startswith("COTERIE_")}
+    environment["COTERIE_DATA"] = ".coterie"  # The default would leave a link beside the program.
     environment["PYTHONPATH"] = os.pathsep.join((str(ROOT / "src"), str(ROOT / "examples")))
     script = str(ROOT / "examples/main_job.py")
     return {

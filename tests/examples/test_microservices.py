@@ -80,6 +80,7 @@ async def test_each_kind_of_order_ends_as_it_should(shop: Any) -> None:
 
 def run(*arguments: str, **environment: str) -> str:
     inherited = {name: value for name, value in os.environ.items() if not name.startswith("COTERIE_")}
+    inherited["COTERIE_DATA"] = ".coterie"  # The default would leave a link beside the program.
     ran = subprocess.run(
         [sys.executable, *arguments],
         cwd=EXAMPLE,

@@ -120,6 +120,7 @@ class Coterie:
 def clean_environment(folder: Path, more: Mapping[str, str] | None = None) -> dict[str, str]:
     """Return this environment without settings, with TRACE in `folder`."""
     kept = {name: value for name, value in os.environ.items() if not name.startswith("COTERIE_")}
+    kept["COTERIE_DATA"] = ".coterie"  # The default would leave a link beside the program.
     return {**kept, "TRACE": str(folder / "trace"), "PYTHONUNBUFFERED": "1", **(more or {})}
 
 
