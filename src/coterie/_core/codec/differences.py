@@ -259,7 +259,7 @@ def is_same_class(one: type, other: type) -> bool:
     """Return whether two classes are one, or differ only in type arguments, or in their import."""
     if one is other:
         return True
-    if "[" not in one.__name__ + other.__name__ and issubclass(one, other):
+    if "[" not in one.__name__ + other.__name__ and other in one.__mro__:
         return False
     return one.__name__.partition("[")[0] == other.__name__.partition("[")[0]
 
