@@ -8,6 +8,7 @@ from datetime import UTC, date, datetime, timedelta, timezone
 from functools import partial
 from pathlib import Path
 
+import fastavro  # noqa: F401 - freezegun resolves lazy imports, and this module would keep a frozen class
 import pytest
 import time_machine
 from freezegun import freeze_time

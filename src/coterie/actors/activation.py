@@ -131,7 +131,7 @@ class Activation:
             turn.prepare_intent(here)
         try:
             result = await _joining_threads_on_error(method.call(instance, *turn.arguments))
-            reply = method.spec.result.encode(result)
+            reply = method.spec.encode_result(result)
             if turn.execution is not None:
                 await turn.execution.end()
             state = codec.encode(instance.state)
@@ -176,7 +176,7 @@ class Activation:
         result = await turn.method.call(reader, *turn.arguments)
         if codec.encode(reader.state) != before:
             raise InvalidArgument(f"{turn.method.spec.target} is @reentrant, so it must not change the state")
-        return turn.method.spec.result.encode(result)
+        return turn.method.spec.encode_result(result)
 
     # The mailbox.
 

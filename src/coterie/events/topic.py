@@ -296,7 +296,12 @@ class BaseTopic[E](TopicDefinition[E]):
         """Return an event as the topic's type. Validation is left to the format where that can do it."""
         if self._reads_back and type(event) in self._classes:
             return event
-        return self._codec.validate(event)
+        try:
+            return self._codec.validate(event)
+        except TypeError, OverflowError:
+            if not self._reads_back:
+                raise
+        return event  # The format may hold what MessagePack cannot, such as a huge integer.
 
     def _avoids_registry(self) -> bool:
         """Return whether the format needs a registry, and the caller is in a test that may not use one."""

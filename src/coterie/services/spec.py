@@ -279,6 +279,15 @@ class MethodSpec(msgspec.Struct, frozen=True, kw_only=True, eq=False):
         except UNREADABLE as error:
             raise UnreadableResult(self.bad_result(error).message) from error
 
+    def encode_result(self, result: object) -> bytes:
+        """Encode what the method has returned. A value of another type is the service's fault."""
+        try:
+            return self.result.encode(result)
+        except TooLarge:
+            raise
+        except InvalidArgument as error:
+            raise self.bad_result(error.__cause__) from error
+
     def bad_result(self, problem: BaseException | None) -> RemoteError:
         """Return the error for a result that is not of the declared type."""
         return RemoteError(f"{self.target} did not return {type_name(self.returns)}: {problem}")

@@ -69,7 +69,7 @@ async def test_they_are_values_in_maps() -> None:
         assert math.isnan(missing)
 
 
-@pytest.mark.parametrize("value", [np.zeros(1), np.datetime64("2030-01-01"), np.longdouble(1), object()])
+@pytest.mark.parametrize("value", [np.datetime64("2030-01-01"), np.longdouble(1), object()])
 @virtual
 async def test_other_values_are_refused_without_a_word_about_orms(value: object) -> None:
     async with Cluster(app, nodes=1):
@@ -79,7 +79,7 @@ async def test_other_values_are_refused_without_a_word_about_orms(value: object)
 
 
 def test_another_type_is_refused_without_a_word_about_orms() -> None:
-    def load(matrix: np.ndarray) -> None: ...
+    def load(generator: np.random.Generator) -> None: ...
 
     with pytest.raises(InvalidConfiguration, match="use a dataclass") as refusal:
         App("arrays").task(load)

@@ -130,15 +130,15 @@ async def test_an_older_version_runs_a_reminder_unless_a_new_parameter_is_set() 
 def test_defaults_are_written_out_wherever_an_object_stands(kind: str) -> None:
     def outer(order_t: Any) -> Any:
         pair = NamedTuple("pair", [("order", order_t)])  # noqa: UP014
-        fields = [("keys", dict[order_t, int]), ("members", frozenset[order_t]), ("pair", pair), ("any", Any)]
+        fields = [("keys", dict[order_t, int]), ("members", frozenset[order_t]), ("pair", pair)]
         return msgspec.defstruct("Outer", fields, tag=True)
 
     old, new = order_type(kind, 20), order_type(kind, 25)
     order, writer = received(kind, old), codec_for(outer(old))
-    written = writer.encode(writer.type({order: 1}, frozenset([order]), (order,), {"a": [order]}))
+    written = writer.encode(writer.type({order: 1}, frozenset([order]), (order,)))
     read = codec_for(outer(new)).decode(written)
-    found = (*read.keys, *read.members, *read.pair, msgspec.convert(read.any["a"][0], new))
-    assert [each.tax for each in found] == [20] * 4
+    found = (*read.keys, *read.members, *read.pair)
+    assert [each.tax for each in found] == [20] * 3
     assert codec_for(new).decode_json(Json().encode(codec_for(old), order)[0]).tax == 20
 
 

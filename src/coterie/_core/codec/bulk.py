@@ -68,7 +68,7 @@ def _are_scalars(allowed: frozenset[type], values: Column, walk: Walk) -> bool:
 
 
 def _are_timestamps(values: Column, walk: Walk) -> bool:
-    if not _are_scalars(frozenset({DATETIME}), values, walk):
+    if not _are_scalars(DATETIME, values, walk):
         return False
     return all(each.tzinfo is None or each.tzinfo is dt.UTC for each in values)
 

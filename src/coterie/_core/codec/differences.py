@@ -32,7 +32,7 @@ _COLLECTIONS = (*_SEQUENCES, *_SETS)
 _MAPPINGS = (dict, frozendict)
 _BINARY = (bytes, bytearray, memoryview)
 _NUMBERS = (int, float, Decimal)
-_TIMES = (unfrozen(dt.datetime) or dt.datetime, dt.time)
+_TIMES: tuple[type[Any], ...] = (unfrozen(dt.datetime) or dt.datetime, dt.time)
 _ABSENT = msgspec.UNSET
 _show = reprlib.Repr(maxstring=60, maxother=120).repr
 
@@ -69,8 +69,8 @@ class Difference(NamedTuple):
             return (
                 f"a {given} would arrive as a {type_name(read)}; convert it, or annotate it as {given}{where}"
             )
-        if isinstance(self.sent, _TIMES) and self.sent.utcoffset() != self.read.utcoffset():  # type: ignore[attr-defined]
-            return f"a {given} would arrive without its zone; use an offset of whole minutes{where}"
+        if zone := _lost_zone(self.sent, self.read):
+            return f"a {given} would arrive without its zone, {zone}; use an offset of whole minutes{where}"
         if self.owner is not None and hasattr(self.owner, "__post_init__"):
             return (
                 f"each reader runs `{type_name(self.owner)}.__post_init__` again, which would change the "
@@ -87,8 +87,8 @@ class Difference(NamedTuple):
 def find_difference(sent: Any, read: Any, *, is_foreign: bool = False) -> Difference | None:
     """Return the first difference that matters, or None.
 
-    A format that `is_foreign` has been chosen for other programs. It may store a moment in UTC, and leaves
-    out what a class excludes from its data or from comparisons.
+    A format that `is_foreign` has been chosen for other programs. It may store a moment in UTC, and a
+    subclass as its base. It leaves out what a class excludes from its data or from comparisons.
     """
     return _Comparison(is_foreign, keeps_sets=is_foreign or is_model(type(read))).find(sent, read)
 
@@ -116,7 +116,7 @@ class _Comparison:
 
     def _in_record(self, sent: Any, read: Any) -> Difference | None:
         cls = type(read)
-        if not is_same_class(type(sent), cls):
+        if not (is_same_class(type(sent), cls) or (self._is_foreign and isinstance(sent, cls))):
             return self._in_converted_record(sent, read)
         copies = self._fields(read)
         fields = self._fields(sent)
@@ -222,6 +222,12 @@ class _Comparison:
         if (sent.tzinfo is None) != (read.tzinfo is None) or sent.utcoffset() != read.utcoffset():
             return False
         return bool(sent.replace(tzinfo=None) == read.replace(tzinfo=None))
+
+
+def _lost_zone(sent: Any, read: Any) -> object:
+    if not isinstance(sent, _TIMES) or (read.tzinfo and sent.utcoffset() == read.utcoffset()):
+        return None
+    return sent.tzinfo
 
 
 def _without_numpy(read: object) -> object:

@@ -20,7 +20,8 @@ from .shapes import MAX_OWN_DEPTH, too_deep
 from .walks import Check, Walk
 
 FIXED_SIZE: frozenset[type] = frozenset({int, bool, float, type(None)})
-DATETIME: Any = tags.AS_ISO_TEXT[1]
+DATETIME: frozenset[type] = frozenset({tags.AS_ISO_TEXT[1]})
+"""It is in a set, because freezegun replaces the class wherever a module holds it directly."""
 _TIME: Any = tags.AS_ISO_TEXT[2]
 _ONLY_STR = frozenset({str})
 _NO_OFFSET = dt.timedelta()
@@ -79,7 +80,7 @@ def _write_other(value: Any, walk: Walk, depth: int) -> object:
     if cls in _TEXTS:
         walk.spend(len(value), depth)
         return value
-    if cls is DATETIME and value.utcoffset() == _NO_OFFSET:
+    if cls in DATETIME and value.utcoffset() == _NO_OFFSET:
         return value
     if cls in _SCALARS:
         return _write_scalar(value, walk, depth)
@@ -104,7 +105,7 @@ def _write_scalar(value: Any, walk: Walk, depth: int) -> object:
     if cls in tags.AS_ISO_TEXT:
         if cls is _TIME and value.tzinfo is not None and value.utcoffset() is None:
             raise TypeError(f"a time would arrive without its zone, {value.tzinfo}; send the zone separately")
-        has_older_form = cls is not DATETIME or value.utcoffset() is None
+        has_older_form = cls not in DATETIME or value.utcoffset() is None
         data = value.isoformat()
     elif cls in tags.AS_TEXT:
         data = str(value)
@@ -185,9 +186,9 @@ def write_unchecked(value: Any) -> object:
         return {as_key(write_unchecked(key)): write_unchecked(held) for key, held in value.items()}
     if isinstance(value, (list, tuple, set, frozenset, deque)):
         return [write_unchecked(item) for item in value]
-    if cls is not DATETIME and scalar_type(cls) is DATETIME:
+    if cls not in DATETIME and scalar_type(cls) in DATETIME:
         value = to_scalar(value)
-    return with_offset(value) if type(value) is DATETIME else value
+    return with_offset(value) if type(value) in DATETIME else value
 
 
 def with_offset(moment: dt.datetime) -> object:

@@ -173,7 +173,7 @@ def _scalar(info: Any) -> Writer:
     if isinstance(info, inspect.LiteralType):
         return _literal(info.values)
     if isinstance(info, inspect.DateTimeType):
-        return Writer(frozenset(), _write_datetime, frozenset({DATETIME}))
+        return Writer(frozenset(), _write_datetime, DATETIME)
     if isinstance(info, inspect.TimeType):
         return Writer(frozenset(), _write_time, frozenset({dt.time}))
     if isinstance(info, (inspect.BytesType, inspect.ByteArrayType, inspect.MemoryViewType)):
@@ -206,9 +206,9 @@ def _literal(values: Sequence[object]) -> Writer:
 
 
 def _write_datetime(value: Any, walk: Walk, depth: int) -> object:
-    if type(value) is not DATETIME:
+    if type(value) not in DATETIME:
         value = as_base_class(value)
-        if type(value) is not DATETIME:
+        if type(value) not in DATETIME:
             return _write_mismatch(value, walk, depth)
     if value.tzinfo is None or value.tzinfo is dt.UTC:
         return value

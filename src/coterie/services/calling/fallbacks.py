@@ -197,7 +197,7 @@ class _MethodFallback(msgspec.Struct, frozen=True, eq=False):
                 hint="restore the fallback function until this work has finished",
             )
         # A replay calls the function again so that its steps replay too, but the first recorded value wins.
-        value = spec.result.encode(await self.function(*args, **kwargs))
+        value = spec.encode_result(await self.function(*args, **kwargs))
         name = f"the fallback of {spec.target}"
         return spec.decode_result(await recorded(name, partial(_given, value), bytes))
 

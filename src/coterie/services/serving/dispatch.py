@@ -96,7 +96,7 @@ class HostedMethod:
         self.spec: MethodSpec = spec
         self.call: Callable[..., Any] = receiver.receive if receiver else _by_position(spec, instance)
         """Calls the method with its arguments by position."""
-        self.encode: Callable[[Any], bytes] = bytes if receiver else spec.result.encode
+        self.encode: Callable[[Any], bytes] = bytes if receiver else spec.encode_result
         self.receives: bool = receiver is not None
         """Whether a `Receiver` handles the method, so that the dispatcher need not deduplicate calls."""
         self.limiters: tuple[Limiter, ...] = limiters

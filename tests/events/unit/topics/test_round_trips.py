@@ -282,7 +282,7 @@ async def sent(kind: Kind, name: str, value: object, style: str = "dataclass") -
         ("protobuf", Kind(int, "int", "int32", [0]), 2**31),
         ("protobuf", Kind(str | None, "string", "string", [""]), None),
         ("json", ANYTHING, NOON),
-        ("msgpack", ANYTHING, ID),
+        *((name, Kind(str, "string", "string", [""]), ID) for name in FORMATS),
     ],
 )
 @virtual
@@ -294,7 +294,7 @@ async def test_a_refused_value_is_named_by_its_field(name: str, kind: Kind, valu
 @pytest.mark.parametrize("name", FORMATS)
 @virtual
 async def test_a_value_may_become_its_declared_type(name: str) -> None:
-    assert await sent(repeated(Kind(str, "string", "string", [""])), name, ("a", ID)) == ["a", str(ID)]
+    assert await sent(repeated(Kind(str, "string", "string", [""])), name, ("a", "b")) == ["a", "b"]
     assert await sent(Kind(PurePosixPath, "string", "string", [""]), name, "/a") == PurePosixPath("/a")
 
 

@@ -353,7 +353,7 @@ class Lossy:
 async def test_a_value_that_would_lose_a_key_or_a_time_zone_is_refused(place: Place) -> None:
     client = await place.serve(Lossy())
     assert await client.options([{"dry": True}], time(1, tzinfo=UTC)) == {"dry": True}
-    with pytest.raises(InvalidArgument, match="`options`: a Options would arrive without 'note'"):
+    with pytest.raises(InvalidArgument, match="`options`: a dict would arrive without 'note'"):
         await client.options([MoreOptions(dry=True, note="x")])
     with pytest.raises(InvalidArgument, match="`at`: a time would arrive without its zone, Europe/Berlin"):
         await client.options([], time(1, tzinfo=ZoneInfo("Europe/Berlin")))
